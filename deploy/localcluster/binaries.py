@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -13,7 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from localcluster import python_packages
+from localcluster import conda_forge, locking, python_packages
+from localcluster.conda_forge import Package
 from localcluster.layout import HERE, Layout
 from localcluster.output import Failure, Progress, progress, say
 
@@ -41,6 +43,10 @@ class Target:
         return tuple(package.rsplit("/", 1)[-1] if "/" in package else self.name for package in self.packages)
 
     @property
+    def executables(self) -> tuple[str, ...]:
+        return (*self.outputs, *self.links)
+
+    @property
     def key(self) -> str:
         """Changes with everything the binary is made of."""
         digest = hashlib.sha256(repr(self).encode())
@@ -61,41 +67,129 @@ _KUBE_VERSION_FLAGS = " ".join(
     )
 )
 
-# In the order in which they are needed. CoreDNS and Helm are built with Kubernetes: most of what they are made of is its.
-TARGETS = (
-    Target("pause", "1", (".",), local="pause"),
-    Target(
-        "containerd",
-        "2.4.2",
-        (f"{_CONTAINERD}/containerd", f"{_CONTAINERD}/containerd-shim-runc-v2", f"{_CONTAINERD}/ctr"),
-    ),
-    Target(
-        "kube",
-        KUBE_VERSION,
-        (".", "./coredns", "helm.sh/helm/v4/cmd/helm"),
-        local="kube",
-        ldflags=_KUBE_VERSION_FLAGS,
-        links=KUBE_NAMES,
-    ),
-    Target("versitygw", "1.8.0", ("github.com/versity/versitygw/cmd/versitygw",)),
-    Target("buildkit", "0.34.2", (f"{_BUILDKIT}/buildkitd", f"{_BUILDKIT}/buildctl"), local="buildkit"),
+PAUSE = Target("pause", "1", (".",), local="pause")
+CONTAINERD = Target(
+    "containerd", "2.4.2", (f"{_CONTAINERD}/containerd", f"{_CONTAINERD}/containerd-shim-runc-v2", f"{_CONTAINERD}/ctr")
 )
+VERSITYGW = Target("versitygw", "1.8.0", ("github.com/versity/versitygw/cmd/versitygw",))
+BUILDKIT = Target("buildkit", "0.34.2", (f"{_BUILDKIT}/buildkitd", f"{_BUILDKIT}/buildctl"), local="buildkit")
+# CoreDNS and Helm share most of their dependencies with Kubernetes, so they are built in the same module.
+NEWEST_KUBERNETES = Target(
+    "kube",
+    KUBE_VERSION,
+    (".", "./coredns", "helm.sh/helm/v4/cmd/helm"),
+    local="kube",
+    ldflags=_KUBE_VERSION_FLAGS,
+    links=KUBE_NAMES,
+)
+TARGETS = (PAUSE, CONTAINERD, BUILDKIT, VERSITYGW, NEWEST_KUBERNETES)
+
+_SERVER = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+_NODE = ("kubelet", "kube-proxy")
+_COMMON = (
+    Package(
+        "etcd-3.4.16-ha8f183a_0.tar.bz2", "0ecaf7feef2caa0eb0d9f7fb5054c40a54d269167020ec870f8697617361e8a4", ("etcd",)
+    ),
+    Package(
+        "coredns-1.8.4-ha8f183a_0.tar.bz2",
+        "c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e",
+        ("coredns",),
+    ),
+    Package(
+        "kubernetes-helm-4.2.0-h519d9b9_0.conda",
+        "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b",
+        ("helm",),
+    ),
+)
+KUBERNETES: dict[str, tuple[Package | Target, ...]] = {
+    "1.31": (
+        Package(
+            "kubernetes-server-1.31.4-h6d84b8b_0.conda",
+            "ff4ff75dcfa1b8642d89129c31eca5b10898364553d1e4a8815766a5e8a636f8",
+            _SERVER,
+        ),
+        Package(
+            "kubernetes-node-1.31.4-h6d84b8b_0.conda",
+            "9e274292d2ea18eafc4901e1343a4efd36bb8ed441d2cdd24498a3ec4d421006",
+            _NODE,
+        ),
+        Package(
+            "kubernetes-client-1.31.4-h6d84b8b_0.conda",
+            "88cc0f8eec6115f9139d5d30ebad3f3e1c67480bb327ace3e45e1853258b5a56",
+            ("kubectl",),
+        ),
+        *_COMMON,
+    ),
+    "1.34": (
+        Package(
+            "kubernetes-server-1.34.3-h6950dcc_0.conda",
+            "631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907",
+            _SERVER,
+        ),
+        Package(
+            "kubernetes-node-1.34.3-h6950dcc_0.conda",
+            "d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16",
+            _NODE,
+        ),
+        Package(
+            "kubernetes-client-1.34.3-h6950dcc_0.conda",
+            "1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e",
+            ("kubectl",),
+        ),
+        *_COMMON,
+    ),
+    "newest": (NEWEST_KUBERNETES,),
+}
+VERSION_VARIABLE = "DEEPSEEKJOB_KUBERNETES"
 
 
-def ensure(layout: Layout, targets: Iterable[Target] = TARGETS) -> None:
-    """Makes each target's binaries be there, building what is missing; whole or not at all per target."""
-    wanted = tuple(targets)
-    missing = [target for target in wanted if not (layout.store / target.key).is_dir()]
-    if missing:
-        say(f"building {len(missing)} of {len(wanted)} programs from source; the first time this takes a quarter hour")
-        go = _toolchain(layout)
-        for target in missing:
-            _build(layout, go, target)
-    for target in wanted:
-        _link(layout, target)
-    if missing and all((layout.store / target.key).is_dir() for target in TARGETS) and layout.go.exists():
-        say(f"removing Go's compile caches in {layout.go}, beside all that follows")
-        _remove(layout.go)
+def select_kubernetes_version(requested: str | None = None) -> str:
+    """Return the requested Kubernetes version, or else the one set in the environment, or else the default."""
+    has_prebuilt = platform.machine() == "x86_64"
+    available = list(KUBERNETES) if has_prebuilt else ["newest"]
+    default = "1.34" if has_prebuilt else "newest"
+    version = requested or os.environ.get(VERSION_VARIABLE) or default
+    if version not in available:
+        raise Failure(
+            f"Kubernetes version {version!r} is not available on {platform.machine()}. "
+            f"Set {VERSION_VARIABLE} to one of: {', '.join(available)}."
+        )
+    return version
+
+
+def install_api_server(layout: Layout, version: str | None = None) -> dict[str, Path]:
+    """Return the paths of etcd, kube-apiserver, kubectl and helm by name, installing them if necessary.
+
+    `version` is a key of `KUBERNETES`. The binaries that the local cluster uses are not changed.
+    """
+    paths = {}
+    for source in KUBERNETES[select_kubernetes_version(version)]:
+        for name in {"etcd", "kube-apiserver", "kubectl", "helm"}.intersection(source.executables):
+            paths[name] = _install(layout, source) / name
+    return paths
+
+
+def ensure(layout: Layout, sources: Iterable[Package | Target]) -> None:
+    """Download or build the missing binaries and link them into `layout.bin`."""
+    for source in sources:
+        _install(layout, source)
+        _link(layout, source)
+
+
+def _install(layout: Layout, source: Package | Target) -> Path:
+    """Install a package or build target into the cache atomically and return its directory."""
+    installed = layout.store / source.key
+    with locking.exclusive(layout, f"bin/store/.{source.key}.lock"):
+        if not installed.is_dir():
+            staging = layout.store / f".staging-{source.key}"
+            shutil.rmtree(staging, ignore_errors=True)
+            staging.mkdir()
+            if isinstance(source, Package):
+                conda_forge.download(layout, source, staging)
+            else:
+                _build(layout, source, staging)
+            staging.rename(installed)
+    return installed
 
 
 def _remove(folder: Path) -> None:
@@ -108,10 +202,8 @@ def _remove(folder: Path) -> None:
     )
 
 
-def _build(layout: Layout, go: Path, target: Target) -> None:
-    building = layout.store / f".building-{target.key}"
-    shutil.rmtree(building, ignore_errors=True)
-    building.mkdir(parents=True)
+def _build(layout: Layout, target: Target, building: Path) -> None:
+    go = _toolchain(layout)
     log = layout.cache / "bin" / f"build-{target.name}.log"
     environment = os.environ | {
         "CGO_ENABLED": "0",
@@ -144,7 +236,6 @@ def _build(layout: Layout, go: Path, target: Target) -> None:
                     )
         for link in target.links:
             (building / link).symlink_to(target.outputs[0])
-        building.rename(layout.store / target.key)
     log.unlink()
 
 
@@ -175,9 +266,9 @@ def _run_counting(command: list[str], folder: Path, environment: dict[str, str],
         raise
 
 
-def _link(layout: Layout, target: Target) -> None:
+def _link(layout: Layout, target: Package | Target) -> None:
     layout.bin.mkdir(parents=True, exist_ok=True)
-    for name in (*target.outputs, *target.links):
+    for name in target.executables:
         link, points_to = layout.bin / name, layout.store / target.key / name
         if not link.is_symlink() or link.readlink() != points_to:
             temporary = layout.bin / f".{name}.new"

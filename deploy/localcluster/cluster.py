@@ -33,7 +33,8 @@ def up(layout: Layout, count: int | None) -> None:
     """
     network.refuse_second(layout)
     packages.ensure(layout, packages.NEEDED)
-    binaries.ensure(layout)
+    binaries.ensure(layout, binaries.KUBERNETES[binaries.select_kubernetes_version()])
+    binaries.ensure(layout, [binaries.PAUSE, binaries.CONTAINERD, binaries.BUILDKIT, binaries.VERSITYGW])
     network.claim(layout)
     network.let_pods_meet()
     for folder in (layout.run / "tmp", layout.run / "s3", layout.node_store, layout.log):

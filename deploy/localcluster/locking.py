@@ -18,8 +18,8 @@ WAIT_SECONDS = 2400.0  # longer than building everything
 @contextmanager
 def exclusive(layout: Layout, name: str = "lock") -> Iterator[None]:
     """Holds a lock of the cache folder. The kernel releases it when the process ends, however it ends."""
-    layout.cache.mkdir(parents=True, exist_ok=True)
     path = layout.cache / name
+    path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("a+") as file:
         if not _take(file.fileno()):
             file.seek(0)

@@ -1,19 +1,18 @@
-"""pip in a small environment of its own, since neither a bare Debian's Python nor the project's environment has one.
-
-Used for what is installed from PyPI (Go here, uv by tools/python_environment.py), and to read the machine's settings of pip.
-"""
+"""Install bootstrap tools from PyPI into a small virtual environment, because the system Python may lack pip."""
 
 from __future__ import annotations
 
+import subprocess
 import venv
 from pathlib import Path
 
 from localcluster import locking, packages
 from localcluster.layout import Layout
+from localcluster.output import Failure
 
 
 def pip(layout: Layout) -> Path:
-    """The program, made when it is not there."""
+    """Return the path of pip, creating the tools environment if necessary."""
     home = layout.cache / "tools"
     program = home / "bin" / "pip"
     with locking.exclusive(layout, "pip-lock"):
@@ -21,3 +20,16 @@ def pip(layout: Layout) -> Path:
             packages.ensure(layout, {"python3-venv": "python:ensurepip"})
             venv.create(home, with_pip=True, clear=True)
     return program
+
+
+def install_tool(layout: Layout, requirement: str) -> Path:
+    """Install a pinned requirement into the tools environment and return the environment's `bin` directory."""
+    program = pip(layout)
+    marker = program.parent.parent / f".installed-{requirement}"
+    with locking.exclusive(layout, "pip-lock"):
+        if not marker.exists():
+            result = subprocess.run([program, "install", "--quiet", requirement], capture_output=True, text=True)
+            if result.returncode != 0:
+                raise Failure(f"Cannot install {requirement}. Check pip's index settings.\n{result.stderr.strip()}")
+            marker.touch()
+    return program.parent

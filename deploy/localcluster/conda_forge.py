@@ -1,0 +1,64 @@
+"""Download pinned conda-forge packages with py-rattler, so that the host does not need conda."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from localcluster import python_packages
+from localcluster.layout import Layout
+from localcluster.output import Failure, progress
+
+RATTLER = "py-rattler==0.30.0"
+CHANNEL_VARIABLE = "DEEPSEEKJOB_CONDA_CHANNEL"
+
+# py-rattler is installed in the tools environment, so this script runs in a subprocess.
+_DOWNLOAD_SCRIPT = """
+import asyncio, hashlib, os, pathlib, sys
+from rattler import Channel, Client
+from rattler.package_streaming import download_to_path, extract
+
+channel, filename, expected = sys.argv[1:]
+url = f"{Channel(channel).base_url.rstrip('/')}/linux-64/{filename}"
+archive = pathlib.Path(filename).absolute()
+asyncio.run(download_to_path(Client.default_client(), url, archive))
+actual = hashlib.sha256(archive.read_bytes()).hexdigest()
+if actual != expected:
+    sys.exit(f"its SHA-256 checksum is {actual}, expected {expected}")
+extract(archive, archive.parent)
+os._exit(0)  # Do not finalize the interpreter while py-rattler's worker threads are running.
+"""
+
+
+@dataclass(frozen=True)
+class Package:
+    """A linux-64 conda-forge package and the self-contained executables to take from it."""
+
+    filename: str
+    sha256: str
+    executables: tuple[str, ...]
+
+    @property
+    def key(self) -> str:
+        """The name of the cache directory: the package name, version and checksum prefix."""
+        return f"{self.filename.rsplit('-', 1)[0]}-{self.sha256[:8]}"
+
+
+def download(layout: Layout, package: Package, destination: Path) -> None:
+    """Download and verify a package, then move its executables into `destination`."""
+    python = python_packages.install_tool(layout, RATTLER) / "python"
+    channel = os.environ.get(CHANNEL_VARIABLE) or "conda-forge"
+    command = [str(python), "-I", "-c", _DOWNLOAD_SCRIPT, channel, package.filename, package.sha256]
+    with progress(f"Downloading {package.filename}"), tempfile.TemporaryDirectory(dir=destination) as extracted:
+        result = subprocess.run(command, cwd=extracted, capture_output=True, text=True)
+        if result.returncode != 0:
+            cause = result.stderr.strip().rpartition("\n")[2]
+            raise Failure(
+                f"Cannot download {package.filename}: {cause}. "
+                f"Check the network, or set {CHANNEL_VARIABLE} to the URL of a conda-forge mirror."
+            )
+        for name in package.executables:
+            Path(extracted, "bin", name).rename(destination / name)
