@@ -129,9 +129,9 @@ def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    copies = Copies(config, launch, print)
+    copies = Copies(config, launch)
     copies.hear(Directive(attempt=1, run=False, slot=0, token=TOKEN))
-    server = Neighbours(neighbours_identity.make(), "127.0.0.1", copies, print)
+    server = Neighbours(neighbours_identity.make(), "127.0.0.1", copies)
     try:
         asyncio.run_coroutine_threadsafe(server.start(), loop).result()
         assert server.listener is not None
@@ -161,14 +161,12 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
         with neighbour(job.folder / "neighbour") as (listener, kept):
-            memory.fetch({0: kept}, checkpoint, run, lambda: True, print)
+            memory.fetch({0: kept}, checkpoint, run, lambda: True)
             beside = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
                 for name, how in (("S3", None), ("neighbour", beside)):
                     tier = MemoryTier(job.folder / "fetched", 0, WORLD)
-                    taken[name].append(
-                        timed(partial(memory.fetch, {0: tier}, checkpoint, run, lambda: True, print, how))
-                    )
+                    taken[name].append(timed(partial(memory.fetch, {0: tier}, checkpoint, run, lambda: True, how)))
                     shutil.rmtree(job.folder / "fetched")
     finally:
         s3.stop()

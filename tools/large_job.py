@@ -63,7 +63,7 @@ class PretendedAgent:
         environment = {one.name: one.value for one in pod.spec.containers[0].env}
         self._config = agent_config.decode(environment[agent_config.ENV])
         self._pod = pod.metadata.name
-        self._client = HubClient(self._config, token, self._report, self._hear, lambda sentence: None)
+        self._client = HubClient(self._config, token, self._report, self._hear)
         self._fails = False
         self._sequence = 0
         self.directive = Directive(attempt=0, run=False, slot=0)

@@ -1,5 +1,7 @@
 """A real S3 server, a hub and agents as processes, for the agent's component tests."""
 
+import logging
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -87,3 +89,17 @@ def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
     for agent in made:
         agent.kill()
         print(f"--- agent {agent.incarnation}\n{agent.log[-4000:]}")
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
+    """Capture the agent's log records, except those of worker threads left over from earlier tests."""
+    leftover = set(threading.enumerate()) - {threading.current_thread()}
+
+    def is_from_this_test(record: logging.LogRecord) -> bool:
+        return record.name.startswith("ciuic_trainer") and threading.current_thread() not in leftover
+
+    caplog.set_level(logging.INFO, logger="ciuic_trainer")
+    caplog.handler.addFilter(is_from_this_test)
+    yield caplog
+    caplog.handler.removeFilter(is_from_this_test)

@@ -58,7 +58,7 @@ def save(run: RunStore, step: int, link: Attempt, lineage: tuple[Attempt, ...] =
 
 
 def look(s3: Gateway, run: RunStore, attempt: int = 9, parent: int | None = None, **told: object) -> RunState:
-    watch = RunWatch(config(s3), "boot", run, lambda text: None)
+    watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **told)  # type: ignore[arg-type]
     watch.look(attempt)
     assert watch.seen is not None

@@ -136,34 +136,35 @@ async def test_nobody_of_another_attempt_gets_a_shard(hub: Hub, new_agent: NewAg
             read_shard(report.listener, token, *asked)
 
 
-async def offered(keeper: Copies, listener: Listener, checkpoint: CheckpointId, said: list[str]) -> None:
+async def offered(
+    keeper: Copies, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
+) -> None:
     """Again and again, as neighbours do: while one copy is made no other is begun."""
 
     def over() -> bool:
         keeper.offered(0, listener, msgspec.json.encode((checkpoint,)))
-        return checkpoint in keeper.kept() or any(f"{checkpoint} is not copied" in line for line in said)
+        return checkpoint in keeper.kept() or any(f"{checkpoint} is not copied" in line for line in caplog.messages)
 
     await eventually(f"{checkpoint} is copied, or is not to be had", over)
 
 
-async def neighbours(tmp_path: Path, said: list[str]) -> tuple[list[Launch], Copies, Listening]:
+async def neighbours(tmp_path: Path) -> tuple[list[Launch], Copies, Listening]:
     """Of two pods with two ranks each: the one that keeps copies, and how the other is reached."""
     config = agent_config(nodes=2, ranks_per_node=2, memory_peers=1)
     launches = [Launch(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
-    giver, keeper = (Copies(config, launch, said.append) for launch in launches)
+    giver, keeper = (Copies(config, launch) for launch in launches)
     for slot, copies in enumerate((giver, keeper)):
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
         copies.hear(directive)
         copies.begin(directive)
-    listening = Listening(neighbours_identity.make(), "127.0.0.1", giver, said.append)
+    listening = Listening(neighbours_identity.make(), "127.0.0.1", giver)
     await listening.start()
     return launches, keeper, listening
 
 
-async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path) -> None:
+async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Of some checkpoints only the first of two shards can be had: the other was written over before it was read."""
-    said: list[str] = []
-    launches, keeper, listening = await neighbours(tmp_path, said)
+    launches, keeper, listening = await neighbours(tmp_path)
     assert isinstance(listening.listener, Listener)
     for step, ranks in ((1, (0, 1)), (2, (0,)), (3, (0,))):
         checkpoint, shard = CheckpointId(step, 1), memoryview(bytes([step]) * 100)
@@ -171,15 +172,16 @@ async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path) ->
             tier = launches[0].tiers(0)[rank]
             tier.prepare(len(shard), len(ranks))
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
-        await offered(keeper, listening.listener, checkpoint, said)
+        await offered(keeper, listening.listener, checkpoint, caplog)
         assert keeper.kept() == (CheckpointId(1, 1),)
     await listening.stop()
 
 
-async def test_shards_that_are_uploaded_may_lack_their_manifest(tmp_path: Path) -> None:
+async def test_shards_that_are_uploaded_may_lack_their_manifest(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """A pod that goes on from the copies uploads them once more, and slot 0 commits: else nobody would."""
-    said: list[str] = []
-    launches, keeper, listening = await neighbours(tmp_path, said)
+    launches, keeper, listening = await neighbours(tmp_path)
     assert isinstance(listening.listener, Listener)
     checkpoint, shard = CheckpointId(9, 1), memoryview(bytes(100))
     for shards in launches[0].tiers(0).values():
@@ -188,7 +190,7 @@ async def test_shards_that_are_uploaded_may_lack_their_manifest(tmp_path: Path) 
         pinned, _ = shards.pin(checkpoint)
         with pinned:
             pinned.settle()
-    await offered(keeper, listening.listener, checkpoint, said)
+    await offered(keeper, listening.listener, checkpoint, caplog)
     kept = (held for shards in launches[1].copies(0).values() for held in shards.held())
     assert [held.pending for held in kept] == [True, True]
     await listening.stop()

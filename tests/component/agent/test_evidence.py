@@ -284,7 +284,7 @@ async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, t
 
 async def test_a_pod_keeps_the_newest_alone(tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(None, tmp_path / "kept", threads, print, lambda: None, dict)
+        witness = Witness(None, tmp_path / "kept", threads, lambda: None, dict)
         for attempt in range(1, KEPT + 3):
             witness.keep(attempt, 0, lambda: ())
             await eventually("it is written", (witness.folder / f"a{attempt}-0.json").exists)
@@ -299,7 +299,7 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
 
     store = SimpleNamespace(put_evidence=put)
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(store, tmp_path / "kept", threads, print, lambda: None, dict)  # type: ignore[arg-type]
+        witness = Witness(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
             witness.keep(attempt, 0, lambda: ())
         await eventually("the newer is there", lambda: witness.newest is not None and bool(witness.newest.place))
@@ -312,7 +312,7 @@ async def test_a_store_that_does_not_answer_takes_no_thread_of_a_restore(tmp_pat
     answers = threading.Event()
     store = SimpleNamespace(put_evidence=lambda *_: answers.wait(60))
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(store, tmp_path / "kept", threads, print, lambda: None, dict)  # type: ignore[arg-type]
+        witness = Witness(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):
             witness.keep(attempt, 0, lambda: ())
             await eventually("it is written", (witness.folder / f"a{attempt}-0.json").exists)

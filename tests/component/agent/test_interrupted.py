@@ -103,7 +103,7 @@ class Pods:
         """Their agents start one after the other, find what waits in memory, and bring it to S3."""
         for slot in slots:
             run = self.run()
-            watch = RunWatch(CONFIG, "boot", run, lambda text: None)
+            watch = RunWatch(CONFIG, "boot", run)
             watch.directive = quiet(2, slot)
             agent = Uploads(
                 run=run,
@@ -111,7 +111,6 @@ class Pods:
                 claim=watch.claim,
                 owns=watch.owns,
                 committing=lambda: None,
-                say=lambda text: None,
                 deletion_seconds=60.0,
             )
             agent.order(Orders(attempt=2, slot=slot, lineage=LINEAGE, tiers={slot: self.tier(slot)}, keep=Keep(last=2)))

@@ -34,9 +34,8 @@ def file(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_last_word_gets_there(s3: Gateway, file: Path) -> None:
-    said: list[str] = []
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent, said.append)
+def test_the_last_word_gets_there(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
+    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     there = s3.bucket_path / KEY
@@ -58,14 +57,14 @@ def test_the_last_word_gets_there(s3: Gateway, file: Path) -> None:
     s3.stop()
     file.write_text("one\ntwo\nthree\n")
     finish(upload)
-    assert len(said) == 1 and "can not be brought to S3" in said[0]
+    assert len(caplog.messages) == 1 and "can not be brought to S3" in caplog.messages[0]
 
 
 def test_what_has_grown_by_a_line_gets_there_in_time(s3: Gateway, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod that is lost sends no last word."""
     monkeypatch.setattr(log_upload, "SEND_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
-    LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent, print).start()
+    LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
     there = s3.bucket_path / KEY
     until(there.exists)
     with file.open("a") as opened:
@@ -82,7 +81,7 @@ def test_a_database_gets_there_between_two_changes(s3: Gateway, file: Path, tmp_
     writer.execute("begin immediate")
     writer.execute("insert into steps values (2)")
     (file.parent / "mlflow.db-journal").touch()
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent, print)
+    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     there = s3.bucket_path / "runs/team/tiny/logs/attempt-1"
@@ -91,14 +90,15 @@ def test_a_database_gets_there_between_two_changes(s3: Gateway, file: Path, tmp_
     writer.close()
 
 
-def test_a_file_that_can_not_be_read_keeps_no_other_back(s3: Gateway, file: Path) -> None:
-    said: list[str] = []
+def test_a_file_that_can_not_be_read_keeps_no_other_back(
+    s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     file.with_name("mlflow.db").write_text("no database")
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent, said.append)
+    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     assert (s3.bucket_path / KEY).read_text() == "one\n"
-    assert len(said) == 1 and "mlflow.db can not be brought to S3" in said[0]
+    assert len(caplog.messages) == 1 and "mlflow.db can not be brought to S3" in caplog.messages[0]
 
 
 async def test_an_agent_brings_them_before_it_is_done(s3: Gateway, hub: Hub, new_agent: NewAgent) -> None:

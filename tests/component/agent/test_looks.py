@@ -83,7 +83,7 @@ def test_looks_at_a_long_history_are_short(s3: Gateway, run: RunStore, monkeypat
         return original(self, name, **arguments)
 
     monkeypatch.setattr(Store, "_call", counted)
-    watch = RunWatch(config(s3), "boot", new_run(s3), lambda text: None)
+    watch = RunWatch(config(s3), "boot", new_run(s3))
     watch.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
     watch.look(12)
     first, calls[:] = len(calls), []
@@ -105,8 +105,7 @@ def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: RunStore) -> N
 
 def test_who_stands_in_the_way_is_said(s3: Gateway, run: RunStore) -> None:
     run.claim(owner(5, "stranger"), "")
-    said: list[str] = []
-    watch = RunWatch(config(s3), "boot", run, said.append)
+    watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=6, run=False, slot=0, claim=True)
     watch.look(6)
     assert watch.seen is not None and watch.seen.owner == owner(5, "stranger")
@@ -124,7 +123,7 @@ def test_a_silent_store_is_told_while_the_look_goes_on(
     s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch, unanswered: str, told: int
 ) -> None:
     """Attempt 2 may have all that it needs in memory. A store that is slow with a listing is waited for."""
-    watch = RunWatch(config(s3), "boot", run, lambda text: None)
+    watch = RunWatch(config(s3), "boot", run)
     watch.look(1)
     original, asked, answers = Store._call, threading.Event(), threading.Event()
 

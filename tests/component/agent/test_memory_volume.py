@@ -87,9 +87,9 @@ def test_killed_at_every_point_of_a_copy(volume: Path) -> None:
             break
         assert writer.exitcode == -signal.SIGKILL
         held = memory.held({0: mine})
-        assert held[0].step == newer and memory.verified({0: mine}, print) == held, f"killed at point {point}"
+        assert held[0].step == newer and memory.verified({0: mine}) == held, f"killed at point {point}"
     assert point == 2 * (3 + CHUNKS + 2), "each chunk is a write, with three before them and two after them"
-    assert [found.step for found in memory.verified({0: mine}, print)] == [torn, newer]
+    assert [found.step for found in memory.verified({0: mine})] == [torn, newer]
 
 
 def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:

@@ -54,9 +54,8 @@ class Pod:
     def __init__(self, s3: Gateway, root: Path, disk: Path, limit_bytes: int = 0) -> None:
         self.folder = root
         self.folder.mkdir()
-        self.said: list[str] = []
         self.cache = ShardCache(disk, limit_bytes, kept_free=0.0)
-        self.preload = Preload(s3.config(), self.cache, self.said.append)
+        self.preload = Preload(s3.config(), self.cache)
         self.preload.follow(self.folder)
 
     def ask(self, *numbers: int, asker: str = "0") -> None:
@@ -92,7 +91,9 @@ def test_they_come_and_stay_on_the_disk(
     until(lambda: second.has(3))
 
 
-def test_what_was_altered_is_not_used(s3: Gateway, source: Path, tmp_path: Path) -> None:
+def test_what_was_altered_is_not_used(
+    s3: Gateway, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
     ShardCache(disk).place(shard(0)).write_bytes(b"x" * SIZE_BYTES)
@@ -102,7 +103,7 @@ def test_what_was_altered_is_not_used(s3: Gateway, source: Path, tmp_path: Path)
     until(lambda: pod.has(0, 2))
     assert pod.read(0) == SHARDS[0]
     until(lambda: (found := pod.problem(1)) is not None and found.lasting)
-    assert not pod.has(1) and "not what its manifest describes" in pod.said[0]
+    assert not pod.has(1) and "not what its manifest describes" in caplog.messages[0]
     (source / "1").unlink()
     until(lambda: (found := pod.problem(1)) is not None and "is not in" in found.message)
 

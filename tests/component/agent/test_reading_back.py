@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 
 from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent import output
 from ciuic_trainer.agent.records import BLOCK_BYTES, Damaged
 from ciuic_trainer.agent.run_store import RunStore
 from ciuic_trainer.agent.store import PART_BYTES, Missing, Store
@@ -35,7 +34,7 @@ def test_an_altered_shard_is_found_when_it_is_read(s3: Gateway, run: RunStore) -
 
 
 def test_damage_on_the_way_costs_no_checkpoint(
-    run: RunStore, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
+    run: RunStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
     original, asked = Store._range, 0
@@ -48,8 +47,7 @@ def test_damage_on_the_way_costs_no_checkpoint(
 
     monkeypatch.setattr(Store, "_range", damaged_once)
     assert read(run, checkpoint, 1) == content(checkpoint, 1)
-    output.finish(60)
-    assert b"rank-00001 in S3 failed its checksum once" in capfdbinary.readouterr().out
+    assert "rank-00001 in S3 failed its checksum once" in caplog.text
 
 
 def test_a_shard_that_ends_early_is_found(s3: Gateway, run: RunStore) -> None:

@@ -104,7 +104,7 @@ class Losing(Store):
 
 def test_a_probe_whose_answer_was_lost_does_not_count_against_the_store(s3: Gateway, credentials: None) -> None:
     run = RunStore(Losing(s3.config()), PREFIX, world_size=WORLD, contract="")
-    watch = RunWatch(config(s3), "boot", run, lambda text: None)
+    watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=1, run=False, slot=0)
     seen = []
     for _ in range(2):
@@ -193,7 +193,7 @@ def test_what_is_wrong_with_the_store_is_said(
         run = RunStore(Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, contract="")
     except Refused as error:
         why = str(error)
-    watch = RunWatch(config(s3), "boot", run, lambda text: None, why)
+    watch = RunWatch(config(s3), "boot", run, why)
     watch.directive = Directive(attempt=1, run=False, slot=0, claim=True)
     watch.look(1)
     assert watch.seen is not None

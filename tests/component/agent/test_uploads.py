@@ -48,14 +48,13 @@ def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunStore]:
     yield RunStore(Store(s3.config()), "runs/team/tiny", world_size=WORLD, contract="contract")
 
 
-def slot_0(run: RunStore, tier: MemoryTier, said: list[str], clock: Callable[[], float] = time.monotonic) -> Uploads:
+def slot_0(run: RunStore, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploads:
     made = Uploads(
         run=run,
         world_size=WORLD,
         claim=lambda: True,
         owns=lambda attempt: True,
         committing=lambda: None,
-        say=said.append,
         deletion_seconds=3600.0,
         clock=clock,
     )
@@ -97,7 +96,7 @@ async def test_the_pauses_between_tries_grow(
     monkeypatch.setattr(Uploads, "_wait", wait)
     monkeypatch.setattr("ciuic_trainer.agent.store.PART_PAUSE_SECONDS", (0.0, 0.0))  # within each of these tries
     s3.stop()
-    slot_0(run, filled(tmp_path), [])
+    slot_0(run, filled(tmp_path))
     tries = await eventually("9 tries", lambda: pauses[8:] and pauses[:9])
     s3.start()
     longest = uploads.BACKOFF_SECONDS[1]
@@ -125,17 +124,16 @@ def looks_of(run: RunStore, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointI
 
 
 async def test_an_outage_does_not_count_as_waiting(
-    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The last checkpoint of a job would be given up for it."""
     monkeypatch.setattr(uploads, "BACKOFF_SECONDS", (0.05, 0.1))
     looks = looks_of(run, monkeypatch)
-    said: list[str] = []
     tier, now = filled(tmp_path), [0.0]
-    mine = slot_0(run, tier, said, lambda: now[0])
+    mine = slot_0(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
-    await eventually("the outage", lambda: "uploads fail" in " ".join(said))
+    await eventually("the outage", lambda: "uploads fail" in " ".join(caplog.messages))
     now[0] = 2 * uploads.GIVE_UP_SECONDS
     assert mine.state().failing_seconds == now[0]
     s3.start()
@@ -144,17 +142,16 @@ async def test_an_outage_does_not_count_as_waiting(
     await eventually("it has found the other shard missing", lambda: len(looks) > before + 1)
     put_other(run)
     await eventually("the manifest", mine.done)
-    assert mine.state().committed == CHECKPOINT, said
+    assert mine.state().committed == CHECKPOINT, caplog.messages
 
 
 async def test_shards_that_never_come_are_given_up(
-    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(uploads, "GIVE_UP_SECONDS", 0.5)
-    said: list[str] = []
-    mine = slot_0(run, filled(tmp_path), said)
+    mine = slot_0(run, filled(tmp_path))
     await eventually("that it is given up", mine.done)
-    assert "never came" in " ".join(said) and mine.state().committed is None
+    assert "never came" in " ".join(caplog.messages) and mine.state().committed is None
 
 
 async def test_where_uploads_are_slow_other_shards_are_waited_for(
@@ -171,7 +168,7 @@ async def test_where_uploads_are_slow_other_shards_are_waited_for(
     monkeypatch.setattr(run, "put_shard", slowly)
     looks = looks_of(run, monkeypatch)
     tier = filled(tmp_path)
-    mine = slot_0(run, tier, [], lambda: now[0])
+    mine = slot_0(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     now[0] += 1.0
     before = len(looks)
@@ -185,9 +182,9 @@ async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
     s3: Gateway, run: RunStore, tmp_path: Path
 ) -> None:
     tier = filled(tmp_path)
-    slot_0(run, tier, [])
+    slot_0(run, tier)
     await eventually("the upload of slot 0", uploaded(tier))
-    again = slot_0(run, tier, [])
+    again = slot_0(run, tier)
     assert not again.done(), "the manifest is not there yet"
     put_other(run)
     await eventually("the manifest", again.done)
@@ -201,7 +198,7 @@ async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: RunStore
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
         put_other(run, checkpoint)
-    await eventually("both manifests", slot_0(run, tier, []).done)
+    await eventually("both manifests", slot_0(run, tier).done)
     assert {"manifests/20.a1.json", "manifests/30.a1.json"} <= {*s3.objects()}
 
 
@@ -213,7 +210,7 @@ async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
     for checkpoint in (CHECKPOINT, newer):
         put_other(run, checkpoint)
     (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00001.json").write_text("{")
-    await eventually("the newer one", slot_0(run, tier, []).done)
+    await eventually("the newer one", slot_0(run, tier).done)
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
 
@@ -225,7 +222,7 @@ async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
     tier = filled(tmp_path)
     newer = CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-    mine = slot_0(run, tier, [])
+    mine = slot_0(run, tier)
     assert {held.checkpoint for held in tier.held() if held.pending} == {CHECKPOINT, newer}
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=newer))
     mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
@@ -239,7 +236,7 @@ async def test_only_a_confirmed_attempt_deletes(
 ) -> None:
     """One that the operator has not spoken to for a while may have been replaced."""
     tier, lineage = filled(tmp_path), (attempt_link(1),)
-    mine = slot_0(run, tier, [])
+    mine = slot_0(run, tier)
     orders = Orders(attempt=1, lineage=lineage, tiers={0: tier}, keep=Keep(last=2))
     mine.order(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     put_other(run)
@@ -253,10 +250,10 @@ async def test_only_a_confirmed_attempt_deletes(
 
 
 async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
-    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After `keep` was lowered there may be hundreds of checkpoints, with a shard of each rank."""
-    tier, said, delete = filled(tmp_path), list[str](), Store.delete
+    tier, delete = filled(tmp_path), Store.delete
     link, next_one = attempt_link(1), CheckpointId(30, 1)
     for step in (1, 2, 3, 4):
         save(run, step, link)
@@ -268,12 +265,12 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
         delete(self, key)
 
     monkeypatch.setattr(Store, "delete", meanwhile)
-    mine = slot_0(run, tier, said)
+    mine = slot_0(run, tier)
     orders = Orders(attempt=1, lineage=(link,), tiers={0: tier}, keep=Keep(last=2), confirmed_at=time.monotonic())
     mine.order(orders)
     put_other(run)
     await eventually("all that is old is gone", lambda: run.checkpoints() == [CHECKPOINT, next_one])
-    assert [line.split()[0] for line in said[:3]] == ["checkpoint", "deleted", "checkpoint"], said
+    assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
 async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(s3: Gateway, run: RunStore, tmp_path: Path) -> None:
@@ -282,7 +279,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(s3: Gateway,
     tier = filled(tmp_path, bytes(2 * at_once_bytes))
     tracemalloc.start()
     try:
-        slot_0(run, tier, [])
+        slot_0(run, tier)
         await eventually("the upload of slot 0", uploaded(tier))
         _, most_bytes = tracemalloc.get_traced_memory()
     finally:
@@ -292,12 +289,13 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(s3: Gateway,
     shutil.rmtree(tmp_path)  # pytest would keep it
 
 
-async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(run: RunStore, tmp_path: Path) -> None:
-    said: list[str] = []
+async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
+    run: RunStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     tier = MemoryTier(tmp_path / "rank-0", 0, WORLD)
     tier.prepare(len(DATA), 1)
     assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-    mine = slot_0(run, tier, said)
+    mine = slot_0(run, tier)
     assert mine.done() and not tier.upload_pending()
     mine.save(CheckpointId(10, 1))
     mine.save(CHECKPOINT)
@@ -306,7 +304,7 @@ async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(r
     await eventually("the manifest", mine.done)
     assert mine.state().committed == CHECKPOINT and [held.settled for held in tier.held()] == [True]
     mine.save(CHECKPOINT)
-    assert mine.done() and sum("has to go" in one for one in said) == 1
+    assert mine.done() and sum("has to go" in one for one in caplog.messages) == 1
     newer = CheckpointId(30, 1)
     assert all(tier.write(newer, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA)) for _ in range(3))
     assert not tier.upload_pending(), "what is written over it is not wanted"
@@ -317,7 +315,7 @@ WENT_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Sk
 
 async def test_an_attempt_that_went_back_is_recorded_before_it_commits_anything(run: RunStore, tmp_path: Path) -> None:
     """A job that is applied anew meanwhile would go on from what was given up."""
-    mine = slot_0(run, filled(tmp_path), [])
+    mine = slot_0(run, filled(tmp_path))
     put_other(run)
     await eventually("the manifest", mine.done)
     mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
@@ -336,7 +334,7 @@ async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
         return upload_next(mine)
 
     monkeypatch.setattr(Uploads, "_upload_next", counted)
-    mine = slot_0(run, MemoryTier(tmp_path / "rank-0", 0, WORLD), [])
+    mine = slot_0(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
     mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
     seen = len(passes)
     await eventually("it has looked", lambda: len(passes) > seen + 1)
@@ -356,7 +354,7 @@ async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
 
     monkeypatch.setattr(run, "put_shard", fails)
     tier = filled(tmp_path)
-    mine = slot_0(run, tier, [])
+    mine = slot_0(run, tier)
     await eventually("its upload begins", begun.is_set)
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(10, 1)))
     mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))

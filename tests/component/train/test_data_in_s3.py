@@ -40,7 +40,7 @@ def test_they_learn_the_same(context: ForkServerContext, data: Path, tmp_path: P
         for path in (str(tokens), "s3://checkpoints/tokens"):
             folder = tmp_path / str(len(losses))
             (folder / "data").mkdir(parents=True)
-            Preload(s3.config(), disk, print).follow(folder / "data")
+            Preload(s3.config(), disk).follow(folder / "data")
             fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
             with job(context, folder, fields) as running:
                 attempt = running.start(1, data_folder=folder / "data")

@@ -100,7 +100,7 @@ def test_it_begins_with_pretrained_weights(
     assert len(sizes) > 1
     brought = tmp_path / "brought"
     brought.mkdir()
-    Preload(s3.config(), None, print).follow(brought)
+    Preload(s3.config(), None).follow(brought)
     path = str(folder) if place == "folder" else "s3://checkpoints/models/tiny"
     fields = training(data, model={**model, "pretrained": path}, **LITTLE | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:

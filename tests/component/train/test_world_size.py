@@ -71,7 +71,7 @@ class Run:
         self.lineage.append(ciuic_api.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
         if restore is not None:
             tiers = {rank: running.tier(rank) for rank in range(running.world_size)}
-            memory.fetch(tiers, restore, self.store(running.world_size), lambda: True, print)
+            memory.fetch(tiers, restore, self.store(running.world_size), lambda: True)
         return running.start(self.attempts, restore=restore)
 
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:

@@ -12,9 +12,8 @@ BEATS = LogPattern(name="beats", pattern=r"^step \d+", stop="^done$", waits=True
 class Watched:
     def __init__(self) -> None:
         self.now = 100.0
-        self.said: list[str] = []
         self.told = 0
-        self.watch = LogWatch(lambda: self.now, self.said.append, self._tell)
+        self.watch = LogWatch(lambda: self.now, self._tell)
         self.watch.look_for((FATAL, BEATS))
 
     def _tell(self) -> None:
@@ -80,9 +79,11 @@ def test_rules_may_change_while_ranks_run(ranks: Watched) -> None:
     ranks.watch.hear(0, "CUDA error: x", whole=True)
 
 
-def test_an_expression_that_is_none_is_said_and_the_others_are_followed(ranks: Watched) -> None:
+def test_an_expression_that_is_none_is_said_and_the_others_are_followed(
+    ranks: Watched, caplog: pytest.LogCaptureFixture
+) -> None:
     ranks.watch.look_for((LogPattern(name="bad", pattern="("), FATAL))
-    assert len(ranks.said) == 1 and ranks.said[0].startswith("log rule bad is not followed: ")
+    assert len(caplog.messages) == 1 and caplog.messages[0].startswith("log rule bad is not followed: ")
     ranks.watch.hear(0, "CUDA error: x", whole=True)
     assert list(ranks.seen()) == ["fatal"]
 

@@ -29,7 +29,7 @@ def test_a_log_that_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
         assert read.readline() == b"goes on\n"
     there = len(lines) - 2
     assert [int(line.split()[1]) for line in lines[:-2]] == list(range(there)) and there >= 100
-    assert lines[-2] == f"[agent] the log was stuck: {300 - there} lines are left out\n".encode()
+    assert lines[-2] == f"[agent] WARNING standard output was blocked: {300 - there} lines were dropped\n".encode()
 
 
 def test_a_log_that_is_slow_lacks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

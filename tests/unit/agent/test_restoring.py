@@ -18,7 +18,7 @@ async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: p
     monkeypatch.setattr(memory, "fetch", lambda *_: outcomes[0])
     monkeypatch.setattr(restoring, "FETCH_AGAIN_SECONDS", 0.0)
     with ThreadPoolExecutor(1) as threads:
-        restore = Restoring(None, threads, print, lambda: None)
+        restore = Restoring(None, threads, lambda: None)
         assert restore.waiting(time.monotonic()) is None
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         await eventually("it waits", lambda: restore.waiting(time.monotonic()) is not None)
@@ -40,7 +40,7 @@ async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     arrived = threading.Event()
     monkeypatch.setattr(memory, "fetch", lambda *_: (arrived.wait(60), None)[1])
     with ThreadPoolExecutor(1) as threads:
-        restore = Restoring(None, threads, print, lambda: None)
+        restore = Restoring(None, threads, lambda: None)
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         assert restore.waiting(time.monotonic() + 590.0) is None
         waits = restore.waiting(time.monotonic() + 610.0)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ciuic_api import agent_config
 
-from . import processes
+from . import output, processes
 from .forking import ForkServer
 from .launch import Launch
 
@@ -30,6 +30,7 @@ def begin(environ: Mapping[str, str]) -> Beginning:
     if text is None:
         sys.exit(f"{agent_config.ENV} is not set: this is process 1 of a rank pod and is started by the operator")
     config = agent_config.decode(text)
+    output.configure_logging()
     processes.become_subreaper()
     if config.disable_transparent_huge_pages:
         processes.disable_transparent_huge_pages()

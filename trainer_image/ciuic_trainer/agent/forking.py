@@ -8,6 +8,7 @@ needed: what it can not do, or is not there to do, is done by exec.
 import ast
 import asyncio
 import enum
+import logging
 import math
 import os
 import shutil
@@ -25,7 +26,8 @@ import msgspec
 from ciuic_trainer.shared.deepspeed_modules import IMPORTED_ON_FIRST_USE
 
 from .fork_server import MAX_MESSAGE_BYTES, Fork, Forked
-from .output import say
+
+logger = logging.getLogger(__name__)
 
 IMPORT_SECONDS = 300.0
 """What takes longer has got stuck, and is given up: ranks that are started by exec get stuck under the watchdog's eyes."""
@@ -231,7 +233,7 @@ class ForkServer:
 
     def _end(self, why: str) -> None:
         """Whatever it is doing, nobody asks it any more: a late fork would be a second rank."""
-        say(f"the fork server is given up ({why}): ranks are started by exec")
+        logger.warning("the fork server is given up (%s): ranks are started by exec", why)
         self.state = State.ENDED
         if self.pid is not None:
             with suppress(ProcessLookupError):

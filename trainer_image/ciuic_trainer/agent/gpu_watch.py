@@ -3,6 +3,7 @@
 It only tells: what an error means is decided by the operator.
 """
 
+import logging
 import math
 import threading
 import time
@@ -15,6 +16,8 @@ from ciuic_api.protocol import GpuFault
 
 from .nvml import LOST_XID, GpuState, Nvml, NvmlError, Xid
 
+logger = logging.getLogger(__name__)
+
 LOOK_SECONDS = 5.0
 SILENT_SECONDS = 10.0
 """No answer takes so long. Opening the library may, where it has to load the driver first, and is not timed."""
@@ -26,9 +29,8 @@ Answer = TypeVar("Answer")
 class GpuWatch:
     """Looks in a thread of its own: a driver that hangs answers never."""
 
-    def __init__(self, say: Callable[[str], None], changed: Callable[[], None]) -> None:
+    def __init__(self, changed: Callable[[], None]) -> None:
         """`changed` is called, in that thread, when there is more or less to tell."""
-        self._say = say
         self._changed = changed
         self._errors: dict[int, dict[int, float]] = {}
         """Of each GPU, and when: one that matters little may follow one that matters."""
@@ -70,7 +72,7 @@ class GpuWatch:
                     self._note(states)  # at once: after such an error the next question may get no answer
                 states = self._answer(nvml.states)
         except (OSError, NvmlError) as error:
-            self._say(f"GPUs are not watched: {error}")
+            logger.warning("GPUs are not watched: %s", error)
 
     def _answer(self, ask: Callable[[], Answer]) -> Answer:
         self._asked_at = time.monotonic()
@@ -80,7 +82,7 @@ class GpuWatch:
             self._asked_at = math.inf
 
     def _hear(self, event: Xid) -> None:
-        self._say(f"GPU {event.gpu}: XID {event.number}")
+        logger.warning("GPU %s: XID %s", event.gpu, event.number)
         self._errors.setdefault(event.gpu, {})[event.number] = time.monotonic()
 
     def _note(self, states: tuple[GpuState, ...]) -> None:

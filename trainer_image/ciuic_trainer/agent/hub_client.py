@@ -4,6 +4,7 @@ Nothing here can stop training: while the operator is away the ranks go on, and 
 """
 
 import asyncio
+import logging
 import random
 import ssl
 import time
@@ -26,6 +27,8 @@ from ciuic_api.protocol import (
     decode_directive,
     encode,
 )
+
+logger = logging.getLogger(__name__)
 
 RECONNECT_SECONDS = (0.2, 5.0)
 CONNECT_SECONDS = 10.0
@@ -59,13 +62,11 @@ class HubClient:
         token_path: Path,
         report: Callable[[], Report],
         hear: Callable[[Directive], None],
-        say: Callable[[str], None],
     ) -> None:
         self._config = config
         self._token_path = token_path
         self._report = report
         self._hear = hear
-        self._say = say
         self._changed = asyncio.Event()
         self._due = asyncio.Event()
         """Something has changed, or the last report was answered."""
@@ -108,7 +109,7 @@ class HubClient:
     def _complain(self, sentence: str) -> None:
         if sentence != self._complaint:
             self._complaint = sentence
-            self._say(sentence)
+            logger.warning(sentence)
 
     async def _converse(self) -> None:
         async with aiohttp.ClientSession(raise_for_status=_with_sentence) as session:
@@ -123,7 +124,7 @@ class HubClient:
                     compress=0,
                 )
             self._complaint = ""
-            self._say("connected to the operator")
+            logger.info("connected to the operator")
             tasks = [asyncio.create_task(self._speak(socket)), asyncio.create_task(self._listen(socket))]
             try:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

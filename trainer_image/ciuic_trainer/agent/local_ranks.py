@@ -1,6 +1,7 @@
 """The ranks of this pod in one attempt: how they are started and what is seen of them. Used by `runtime`."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import asdict
@@ -18,20 +19,20 @@ from .phase_times import phase_times
 from .processes import Ranks
 from .reporting import Pace, Start, rank_failure, rank_states, start_of
 
+logger = logging.getLogger(__name__)
+
 
 class LocalRanks:
     def __init__(
         self,
         launch: Launch,
         fork_server: ForkServer | None,
-        say: Callable[[str], None],
         told: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
         """`told` is called, on the loop, when the fork server has said something; `wake`, from any thread, when a rank has
         said something that the job's log rules are about, and when a rank's output has ended."""
         self._launch = launch
-        self._say = say
         self._told = told
         self._wake = wake
         self._attempt = 0
@@ -41,7 +42,7 @@ class LocalRanks:
         self._start = Start.LOADS
         self._memory = container_memory.Memory()
         """As it was when the ranks were started."""
-        self.log = LogWatch(time.monotonic, say, wake)
+        self.log = LogWatch(time.monotonic, wake)
         self.remarks: dict[str, Remark] = {}
         """The newest of each reason."""
         self.rollback: Rollback | None = None
@@ -87,10 +88,12 @@ class LocalRanks:
 
     def hear(self, message: messages.Record | messages.RollbackAsked) -> None:
         if isinstance(message, messages.RollbackAsked):
-            self._say(f"rank {message.rank} asks to go back to step {message.rollback.to_step}: {message.rollback.why}")
+            logger.warning(
+                "rank %s asks to go back to step %s: %s", message.rank, message.rollback.to_step, message.rollback.why
+            )
             self.rollback = message.rollback
             return
-        self._say(f"rank {message.rank}: {message.reason}: {message.message}")
+        logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
         seen = self._seen(message.rank) if message.rank in self._readers else None
         remark = Remark(reason=message.reason, message=message.message, step=seen.step if seen is not None else 0)
         self.remarks[message.reason] = remark

@@ -4,16 +4,18 @@ They matter less than anything else: when the store is away, nothing waits for t
 there at once, also while those of the next attempt write.
 """
 
+import logging
 import sqlite3
 import tempfile
 import threading
 import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import IO
 
 from .store import Store
+
+logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
 SEND_SECONDS = 60.0
@@ -36,11 +38,10 @@ def _opened(file: Path, scratch: Path) -> IO[bytes]:
 
 
 class LogUpload:
-    def __init__(self, store: Store, prefix: str, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, store: Store, prefix: str, folder: Path) -> None:
         self._store = store
         self._prefix = f"{prefix}/logs"
         self._folder = folder
-        self._say = say
         self._sent: dict[Path, tuple[int, int, float]] = {}
         """Size in bytes and time of the last change, as they were then, and when."""
         self._unreadable: set[Path] = set()
@@ -75,7 +76,7 @@ class LogUpload:
                             self._store.upload(f"{self._prefix}/{file.relative_to(self._folder)}", opened)
                     except (OSError, sqlite3.Error) as error:  # of this file alone: the store has errors of its own
                         if file not in self._unreadable:
-                            self._say(f"{file.name} can not be brought to S3: {error}")
+                            logger.warning("%s can not be brought to S3: %s", file.name, error)
                         self._unreadable.add(file)
                         self._sent[file] = 0, 0, time.monotonic()
                         continue
@@ -83,7 +84,7 @@ class LogUpload:
                 failing = False
             except Exception as error:  # noqa: BLE001 - the agent would wait for a thread that has ended
                 if not failing:
-                    self._say(f"log files can not be brought to S3: {error}")
+                    logger.warning("log files can not be brought to S3: %s", error)
                 failing = True
             self._tried = ends
             self._woken.wait(LOOK_SECONDS)

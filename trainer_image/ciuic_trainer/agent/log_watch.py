@@ -2,12 +2,15 @@
 from the loop of `runtime`.
 """
 
+import logging
 import re
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from ciuic_api.protocol import LogPattern, LogSeen
+
+logger = logging.getLogger(__name__)
 
 LINE_CHARACTERS = 1024
 """Of a line, looked at: the longer it is, the longer an expression that backtracks holds up the whole agent."""
@@ -33,10 +36,9 @@ class _Search:
 
 
 class LogWatch:
-    def __init__(self, clock: Callable[[], float], say: Callable[[str], None], told: Callable[[], None]) -> None:
+    def __init__(self, clock: Callable[[], float], told: Callable[[], None]) -> None:
         """`told` is called, from any thread, when a rule has its first line or its last."""
         self._clock = clock
-        self._say = say
         self._told = told
         self._lock = threading.Lock()
         self._asked: tuple[LogPattern, ...] = ()
@@ -117,5 +119,5 @@ class LogWatch:
         try:
             return _Search(asked, re.compile(asked.pattern), re.compile(asked.stop) if asked.stop else None)
         except re.error as error:
-            self._say(f"log rule {asked.name} is not followed: {error}")
+            logger.warning("log rule %s is not followed: %s", asked.name, error)
             return None

@@ -4,6 +4,7 @@ Called from threads of `runtime`; nothing here blocks for the store longer than 
 """
 
 import errno
+import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -17,6 +18,8 @@ from .records import Damaged
 from .run_store import RunStore
 from .shard_reader import Content
 from .store import Missing, Unreachable
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Tiers = Mapping[int, MemoryTier]
@@ -48,7 +51,7 @@ def held(tiers: Tiers) -> tuple[CheckpointId, ...]:
     return _common([{found.checkpoint for found in tier.held()} for tier in tiers.values()])
 
 
-def verified(tiers: Tiers, say: Callable[[str], None]) -> tuple[CheckpointId, ...]:
+def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
     """What every rank has, down to the newest that all have read and compared with its checksum, of all ranks at once. All ranks of
     the job wait for this: an older copy is compared when it is chosen."""
     newest = next(iter(held(tiers)), None)
@@ -60,7 +63,7 @@ def verified(tiers: Tiers, say: Callable[[str], None]) -> tuple[CheckpointId, ..
                 if newest is None or found.checkpoint >= newest:
                     check(tier, found.checkpoint)
             except (NotHeld, ShardCorrupt) as error:
-                say(str(error))
+                logger.warning("%s", error)
                 continue
             mine.add(found.checkpoint)
         return mine
@@ -96,12 +99,12 @@ def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
     return None
 
 
-def discard_dead_branches(tiers: Tiers, directive: Directive, say: Callable[[str], None]) -> None:
+def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
     """What is not on the lineage. A copy that an upload reads stays for the moment: the upload discards it at its end."""
     for rank, tier in tiers.items():
         for found in tier.held():
             if not counts(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(found.checkpoint):
-                say(f"rank {rank}: the memory copy {found.checkpoint} is of a dead branch and is discarded")
+                logger.info("rank %s: the memory copy %s is of a dead branch and is discarded", rank, found.checkpoint)
 
 
 def fetch(
@@ -109,7 +112,6 @@ def fetch(
     checkpoint: CheckpointId,
     run: RunStore | None,
     wanted: Callable[[], bool],
-    say: Callable[[str], None],
     beside: Beside | None = None,
 ) -> None:
     """Bring the checkpoint into the memory of every rank, whole: from the memory copy, from the neighbour's, where there is
@@ -122,11 +124,11 @@ def fetch(
         if why is None:
             continue
         if why:
-            say(f"{why}: it is fetched anew")
+            logger.warning("%s: it is fetched anew", why)
         if not tier.discard(checkpoint):  # else the unsound copy would be found instead of the fetched one
             raise Busy(f"an upload reads the memory copy of rank {rank}")
         where = _bring(tier, rank, len(tiers), checkpoint, run, wanted, beside)
-        say(f"rank {rank}: checkpoint {checkpoint} came from {where}")
+        logger.info("rank %s: checkpoint %s came from %s", rank, checkpoint, where)
 
 
 def _bring(

@@ -4,8 +4,9 @@ What comes of it is worth a word to the operator: a pod that it does not hear an
 """
 
 import asyncio
+import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -17,6 +18,8 @@ from ciuic_api.protocol import Listener, Neighbour, NeighbourSeen
 from .neighbours_copies import Copies
 from .neighbours_identity import Identity
 from .neighbours_reading import PATH
+
+logger = logging.getLogger(__name__)
 
 PING_SECONDS = 1.0
 ANSWER_SECONDS = 1.5
@@ -34,12 +37,11 @@ class _Known:
 
 
 class Neighbours:
-    def __init__(self, identity: Identity, address: str, copies: Copies, say: Callable[[str], None]) -> None:
+    def __init__(self, identity: Identity, address: str, copies: Copies) -> None:
         """`address` is the one at which other pods reach this one."""
         self._copies = copies
         self._identity = identity
         self._address = address
-        self._say = say
         self._known: dict[int, _Known] = {}
         """By slot."""
         self._runner: web.AppRunner | None = None
@@ -106,7 +108,7 @@ class Neighbours:
             known = self._known[slot]
             if answered:
                 if known.silent_seconds >= ANSWER_SECONDS:
-                    self._say(f"slot {slot} answers again after {known.silent_seconds:.0f} s")
+                    logger.info("slot %s answers again after %.0f s", slot, known.silent_seconds)
                 known.silent_seconds = 0.0
             with suppress(TimeoutError):
                 async with asyncio.timeout(PING_SECONDS):

@@ -7,6 +7,7 @@ then the checkpoint is too old in all other memories to be of use.
 
 import asyncio
 import hmac
+import logging
 import threading
 import traceback
 from collections.abc import Callable
@@ -30,15 +31,16 @@ from .records import Damaged, parse_checkpoint
 from .store import Unreachable
 from .window import Abandoned
 
+logger = logging.getLogger(__name__)
+
 PIECE_BYTES = 256 * 1024
 
 
 class Copies:
-    def __init__(self, config: AgentConfig, launch: Launch, say: Callable[[str], None]) -> None:
+    def __init__(self, config: AgentConfig, launch: Launch) -> None:
         self._wanted = config.memory_peers > 0
         self._nodes = config.nodes
         self._launch = launch
-        self._say = say
         self._said = ""
         self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="copies")
         self._lock = threading.Lock()
@@ -61,7 +63,7 @@ class Copies:
     def begin(self, directive: Directive) -> None:
         """The attempt was released: from here on its checkpoints are the ones to keep."""
         if self._wanted:
-            memory.discard_dead_branches(self._kept, directive, self._say)
+            memory.discard_dead_branches(self._kept, directive)
             self._attempt = directive
 
     def end(self) -> None:
@@ -135,7 +137,7 @@ class Copies:
         said = str(outcome) if known else "".join(traceback.format_exception(outcome))
         if said != self._said:
             self._said = said
-            self._say(f"the neighbour's checkpoint {checkpoint} is not copied: {said}")
+            logger.warning("the neighbour's checkpoint %s is not copied: %s", checkpoint, said)
 
     def _keep(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         def wanted() -> bool:

@@ -4,6 +4,7 @@ stop a rank, whose output would then have nobody to read it, nor the agent's loo
 While containerd is restarted nobody reads what a container prints, and whoever writes into the full pipe waits: one thread does.
 """
 
+import logging
 import sys
 import threading
 from contextlib import suppress
@@ -72,7 +73,9 @@ class _Log:
 
 
 def _written(one: bytes | _Gap) -> bytes:
-    return f"[agent] the log was stuck: {one.lines} lines are left out".encode() if isinstance(one, _Gap) else one
+    if isinstance(one, _Gap):
+        return f"[agent] WARNING standard output was blocked: {one.lines} lines were dropped".encode()
+    return one
 
 
 _LOG = _Log()
@@ -84,8 +87,20 @@ def write_line(line: bytes) -> None:
     _LOG.put(line, waits=True)
 
 
-def say(text: str) -> None:
-    _LOG.put(f"[agent] {text}".encode(errors="replace"), waits=False)
+class PodLogHandler(logging.Handler):
+    """A logging handler that queues records for standard output and never blocks the caller."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            _LOG.put(self.format(record).encode(errors="replace"), waits=False)
+        except Exception:  # noqa: BLE001 - a logging call must not raise
+            self.handleError(record)
+
+
+def configure_logging() -> None:
+    """Write the agent's records (INFO and above) and those of libraries (WARNING and above) to the pod's log."""
+    logging.basicConfig(level=logging.WARNING, format="[agent] %(levelname)s %(message)s", handlers=[PodLogHandler()])
+    logging.getLogger("ciuic_trainer").setLevel(logging.INFO)
 
 
 def finish(seconds: float) -> None:

@@ -3,10 +3,10 @@
 What is wanted stands in a folder of the attempt (shared/data_files.py). The ranks say it in the order in which they will read.
 """
 
+import logging
 import threading
 import time
-import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
@@ -20,6 +20,8 @@ from .records import Damaged
 from .shard_cache import NoRoom, ShardCache
 from .store import PART_BYTES, Denied, Missing, Refused, Store, StoreError
 
+logger = logging.getLogger(__name__)
+
 LOOK_SECONDS = 0.2
 AGAIN_SECONDS = 2.0
 """After something could not be brought."""
@@ -28,11 +30,10 @@ RENEWAL_SECONDS = 300.0
 
 
 class Preload:
-    def __init__(self, config: StoreConfig, cache: ShardCache | None, say: Callable[[str], None]) -> None:
+    def __init__(self, config: StoreConfig, cache: ShardCache | None) -> None:
         """`config`: endpoint, region and credentials are those of the checkpoints."""
         self._config = config
         self._cache = cache
-        self._say = say
         self._folder: Path | None = None
         self._told: tuple[Path | None, dict[str, Problem]] = (None, {})
         """Problems, and in which folder they stand."""
@@ -49,8 +50,8 @@ class Preload:
         while True:
             try:
                 moved = self._next()
-            except Exception as error:  # noqa: BLE001 - a thread that ends in silence would leave the ranks waiting
-                self._say("".join(traceback.format_exception(error)))
+            except Exception:
+                logger.exception("data prefetch failed with an unexpected error")
                 moved = False
             if not moved:
                 time.sleep(AGAIN_SECONDS if self._told[1] else LOOK_SECONDS)
@@ -139,7 +140,7 @@ class Preload:
     def _tell(self, folder: Path, problems: dict[str, Problem]) -> None:
         for name, problem in problems.items():
             if self._told[1].get(name) != problem:
-                self._say(f"{name} can not be brought: {problem.message}")
+                logger.warning("%s can not be brought: %s", name, problem.message)
         if (folder, problems) != self._told and (problems or self._told[1]):
             data_files.tell(folder, problems)
         self._told = folder, problems

@@ -6,6 +6,7 @@ outside the pod.
 """
 
 import ctypes
+import logging
 import os
 import signal
 import subprocess
@@ -20,8 +21,10 @@ from ciuic_api.names import RECORD
 from ciuic_trainer.shared import rank_env
 
 from .forking import CannotFork, ForkServer
-from .output import say, write_line
+from .output import write_line
 from .rank_output import RankOutput, shown
+
+logger = logging.getLogger(__name__)
 
 PR_SET_CHILD_SUBREAPER = 36
 PR_SET_THP_DISABLE = 41
@@ -130,7 +133,7 @@ def _forked_or_executed(
         try:
             return fork_server.fork(f"rank-{rank:05d}", command, environ, output, listener)
         except CannotFork as error:
-            say(f"rank {rank} is started by exec: {error}")
+            logger.info("rank %s is started by exec: %s", rank, error)
     process = subprocess.Popen(
         list(command),
         env={**environ} if listener is None else {**environ, rank_env.LISTENER: str(listener)},

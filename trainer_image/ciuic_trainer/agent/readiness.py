@@ -1,7 +1,7 @@
 """Whether this pod can take part in an attempt: its preflight, and which memory copies are sound. Used by `runtime`."""
 
 import asyncio
-import traceback
+import logging
 from collections.abc import Callable
 from concurrent.futures import Executor
 
@@ -11,18 +11,17 @@ from ciuic_api.protocol import Preflight, PreflightProblem
 from . import memory, preflight
 from .off_loop import in_thread
 
+logger = logging.getLogger(__name__)
+
 CHECK_AGAIN_SECONDS = 10.0
 """How often the pod is checked again while something is wrong with it."""
 
 
 class Readiness:
-    def __init__(
-        self, interface: str | None, threads: Executor, say: Callable[[str], None], told: Callable[[], None]
-    ) -> None:
+    def __init__(self, interface: str | None, threads: Executor, told: Callable[[], None]) -> None:
         """`told` is called, on the loop, when there is more to report."""
         self._interface = interface
         self._threads = threads
-        self._say = say
         self._told = told
         self._task: asyncio.Task[None] | None = None
         self.verified: tuple[CheckpointId, ...] = ()
@@ -38,9 +37,9 @@ class Readiness:
         self._task = asyncio.create_task(self._check(tiers, wanted))
 
     async def _check(self, tiers: memory.Tiers, wanted: Callable[[], bool]) -> None:
-        verified = await in_thread(self._threads, lambda: memory.verified(tiers, self._say))
+        verified = await in_thread(self._threads, lambda: memory.verified(tiers))
         if isinstance(verified, Exception):
-            self._say("".join(traceback.format_exception(verified)))
+            logger.error("verifying the in-memory checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()
         while wanted():
             checked = await in_thread(self._threads, lambda: preflight.check(self._interface))
@@ -49,7 +48,7 @@ class Readiness:
                 checked = Preflight(problems=(problem,))
             if checked != self.checked:
                 for problem in checked.problems:
-                    self._say(f"{problem.code}: {problem.message}")
+                    logger.error("%s: %s", problem.code, problem.message)
             self.verified, self.checked = verified, checked
             self._told()
             if not checked.problems:

@@ -1,9 +1,9 @@
 """Brings the checkpoint of an attempt into memory, and knows what became of it. Used by `runtime`."""
 
 import asyncio
+import logging
 import math
 import time
-import traceback
 from collections.abc import Callable
 from concurrent.futures import Executor
 
@@ -17,19 +17,18 @@ from .records import Damaged
 from .run_store import RunStore
 from .store import Refused, StoreError, Unreachable
 
+logger = logging.getLogger(__name__)
+
 FETCH_AGAIN_SECONDS = 1.0
 LONG_SECONDS = 600.0
 """So long after its beginning a restore that goes on is told: all other pods wait for it."""
 
 
 class Restoring:
-    def __init__(
-        self, store: RunStore | None, threads: Executor, say: Callable[[str], None], told: Callable[[], None]
-    ) -> None:
+    def __init__(self, store: RunStore | None, threads: Executor, told: Callable[[], None]) -> None:
         """`told` is called, on the loop, when something has come of it."""
         self._store = store
         self._threads = threads
-        self._say = say
         self._told = told
         self._task: asyncio.Task[None] | None = None
         self.forget()
@@ -56,7 +55,7 @@ class Restoring:
 
     def fail(self, failure: RestoreFailure) -> None:
         """Found by the agent, or by a rank that had it already."""
-        self._say(f"checkpoint {failure.checkpoint} can not be restored: {failure.why}")
+        logger.error("checkpoint %s can not be restored: %s", failure.checkpoint, failure.why)
         self.failed = failure
 
     def start(
@@ -70,8 +69,8 @@ class Restoring:
     async def _restore(
         self, checkpoint: CheckpointId, tiers: memory.Tiers, wanted: Callable[[], bool], beside: memory.Beside | None
     ) -> None:
-        store, say = self._store, self._say
-        outcome = await in_thread(self._threads, lambda: memory.fetch(tiers, checkpoint, store, wanted, say, beside))
+        store = self._store
+        outcome = await in_thread(self._threads, lambda: memory.fetch(tiers, checkpoint, store, wanted, beside))
         if not wanted():
             return
         if outcome is None:
@@ -80,16 +79,16 @@ class Restoring:
             # Nothing is wrong with the checkpoint: that it can not be had now must not cost it.
             message = f"checkpoint {checkpoint} is waited for; the last try ended with: {outcome}"
             if self._waits is None or self._waits[1] != message:
-                self._say(message)
+                logger.warning(message)
             self._waits = self._waits[0] if self._waits is not None else time.monotonic(), message
             await asyncio.sleep(FETCH_AGAIN_SECONDS)
         elif isinstance(outcome, (Damaged, StoreError, MemoryTierError)):
             self.fail(RestoreFailure(checkpoint=checkpoint, why=str(outcome)))
         elif isinstance(outcome, memory.NoRoom):
-            self._say(str(outcome))
+            logger.error("%s", outcome)
             self.broken = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
         else:
-            self._say("".join(traceback.format_exception(outcome)))
+            logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
             message = f"checkpoint {checkpoint} could not be brought into memory: {outcome!r}"
             self.broken = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
         self._told()

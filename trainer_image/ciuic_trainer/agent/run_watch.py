@@ -2,11 +2,11 @@
 `runtime` from a thread, and by `uploads` before it commits.
 """
 
+import logging
 import threading
 import time
-import traceback
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -18,6 +18,8 @@ from ciuic_api.protocol import Directive, Owner, RunState, StoreState
 from .records import Damaged, in_order_of_use, merged
 from .run_store import RunStore
 from .store import CONNECT_SECONDS, Missing, Refused, StoreError, Unreachable
+
+logger = logging.getLogger(__name__)
 
 LOOKED_AT = 8
 """Sound manifests on the lineage that are told; and as many of other attempts."""
@@ -51,14 +53,11 @@ class _Unanswered:
 
 
 class RunWatch:
-    def __init__(
-        self, config: AgentConfig, boot: str, store: RunStore | None, say: Callable[[str], None], problem: str = ""
-    ) -> None:
+    def __init__(self, config: AgentConfig, boot: str, store: RunStore | None, problem: str = "") -> None:
         """`store` is None where it can not even be opened: `problem` says why."""
         self._config = config
         self._boot = boot
         self._store = store
-        self._say = say
         self._probed = False
         self._claimed = 0
         self._checked: dict[CheckpointId, _Checked] = {}
@@ -131,11 +130,14 @@ class RunWatch:
             seen = RunState(store=StoreState.UNREACHABLE, message=str(error), scanned_attempt=attempt)
         except StoreError as error:
             seen = RunState(store=StoreState.REFUSED, message=str(error), scanned_attempt=attempt)
-        except Exception as error:  # noqa: BLE001 - a mistake of ours must be seen on the job, not end the looking
-            self._say("".join(traceback.format_exception(error)))
+        except Exception as error:
+            logger.exception("scanning the checkpoint store failed with an unexpected error")
             seen = RunState(store=StoreState.REFUSED, message=f"internal error: {error!r}", scanned_attempt=attempt)
         if self._seen is None or (seen.store, seen.message) != (self._seen.store, self._seen.message):
-            self._say(f"the store is {seen.store}{': ' if seen.message else ''}{seen.message}")
+            if seen.message:
+                logger.warning("the store is %s: %s", seen.store, seen.message)
+            else:
+                logger.info("the store is %s", seen.store)
         self._seen, self._seen_commits = seen, commits
         self._unanswered = None
 
@@ -152,7 +154,7 @@ class RunWatch:
         try:
             self.claim()
         except NotOurs as error:
-            self._say(str(error))
+            logger.warning("%s", error)
         owner, _ = store.owner()
         attempts = store.attempts()
         sound, refused, contract = self._manifests(store, attempts, attempt)

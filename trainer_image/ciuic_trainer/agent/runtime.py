@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import logging
 import os
 import signal
 import socket
@@ -39,7 +40,6 @@ from .neighbours_copies import Copies
 from .neighbours_reading import read_shard
 from .off_loop import in_thread
 from .orders import Orders
-from .output import say
 from .preload import Preload
 from .readiness import Readiness
 from .reporting import Start
@@ -52,6 +52,8 @@ from .store import Refused, Store
 from .supervisor import Effect, Facts, Local
 from .uploads import Uploads
 from .witness import Witness
+
+logger = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.5
 SHORT_TICK_SECONDS = 0.05
@@ -89,25 +91,25 @@ class Runtime:
         self._store, problem = self._open_store()
         self._receiver: socket.socket | None = None
         """Where ranks send their messages; set by `run`."""
-        self._watch = RunWatch(config, self._boot, self._store, say, problem)
-        self._ranks = LocalRanks(self._launch, beginning.fork_server, say, self._woken.set, lambda: self._wake())
-        self._readiness = Readiness(config.interface, self._threads, say, self._woken.set)
-        self._restoring = Restoring(self._store, self._threads, say, self._woken.set)
-        self._gpus = GpuWatch(say, lambda: self._wake())
+        self._watch = RunWatch(config, self._boot, self._store, problem)
+        self._ranks = LocalRanks(self._launch, beginning.fork_server, self._woken.set, lambda: self._wake())
+        self._readiness = Readiness(config.interface, self._threads, self._woken.set)
+        self._restoring = Restoring(self._store, self._threads, self._woken.set)
+        self._gpus = GpuWatch(lambda: self._wake())
         self._shortages = ShortageWatch(beginning.memory, lambda: self._wake())
         self._witness = Witness(
-            self._store, self._launch.evidence_folder, self._threads, say, self._woken.set, self._gpus.evidence
+            self._store, self._launch.evidence_folder, self._threads, self._woken.set, self._gpus.evidence
         )
-        self._copies = Copies(config, self._launch, say)
-        self._neighbours = Neighbours(neighbours_identity.make(), self._launch.address, self._copies, say)
+        self._copies = Copies(config, self._launch)
+        self._neighbours = Neighbours(neighbours_identity.make(), self._launch.address, self._copies)
         self._preload: Preload | None = None
         if config.store is not None:
             folder = beginning.environ.get(CACHE_ENV)
             cache = ShardCache(Path(folder) / "ciuic-tokens", config.cache_bytes) if folder else None
-            self._preload = Preload(config.store, cache, say)
+            self._preload = Preload(config.store, cache)
         self._logs: LogUpload | None = None
         if self._store is not None and config.store is not None and self._launch.log_files:
-            self._logs = LogUpload(Store(config.store), config.store.prefix, self._launch.log_folder, say)
+            self._logs = LogUpload(Store(config.store), config.store.prefix, self._launch.log_folder)
             self._logs.start()
         self._uploads: Uploads | None = None
         if self._store is not None:
@@ -117,7 +119,6 @@ class Runtime:
                 claim=self._watch.claim,
                 owns=self._watch.owns,
                 committing=self._committing,
-                say=say,
                 deletion_seconds=DELETION_CONFIRMATION_SECONDS,
             )
             self._uploads.start()
@@ -180,7 +181,7 @@ class Runtime:
             return  # from before this pod got its slot
         if known is None or known.slot != directive.slot:
             slot = f"slot {directive.slot} of {self._config.nodes}"
-            say("a spare: waits for a slot" if directive.slot == SPARE else slot)
+            logger.info("a spare: waits for a slot" if directive.slot == SPARE else slot)
         if directive != known:
             self._looking.set()
         self._directive = directive
@@ -197,7 +198,7 @@ class Runtime:
         self._woken.set()
 
     def _terminate(self) -> None:
-        say("told to end: ranks write a last checkpoint")
+        logger.info("told to end: ranks write a last checkpoint")
         self._local = supervisor.terminate(self._local, time.monotonic())
         self._woken.set()
 
@@ -225,13 +226,18 @@ class Runtime:
     def _pass(self) -> int | None:
         now = time.monotonic()
         for rank in self._ranks.processes.reap(now):
-            say(f"rank {rank.rank} ended with exit code {rank.exit_code}")
+            logger.log(
+                logging.INFO if rank.exit_code == 0 else logging.WARNING,
+                "rank %s ended with exit code %s",
+                rank.rank,
+                rank.exit_code,
+            )
         self._hear_ranks()  # what a rank sent before it ended is told together with its end
         while True:
             before = self._local
             self._local, effects = supervisor.step(before, self._directive, self._facts(), now)
             if self._local.state is not before.state or self._local.attempt != before.attempt:
-                say(f"attempt {self._local.attempt}: {self._local.state}")
+                logger.info("attempt %s: %s", self._local.attempt, self._local.state)
             for effect in effects:
                 if isinstance(effect, supervisor.Exit):
                     return effect.code
@@ -346,7 +352,7 @@ class Runtime:
         tiers = self._tiers()
         if self._uploads is not None:
             self._uploads.order(self._orders(directive, directive.attempt))
-        memory.discard_dead_branches(tiers, directive, say)
+        memory.discard_dead_branches(tiers, directive)
         self._copies.begin(directive)
 
     def _resume_uploads(self, directive: Directive) -> None:
@@ -389,12 +395,12 @@ class Runtime:
                 self._preload.follow(self._launch.data_folder(directive.attempt))
         except (OSError, RuntimeError) as error:  # the second where no thread is to be had
             message = f"the ranks could not be started: {error}"
-            say(message)
+            logger.error(message)
             fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
             self._not_started = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
             return
         start = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
-        say(f"attempt {directive.attempt}: {count} ranks start {start}")
+        logger.info("attempt %s: %s ranks start %s", directive.attempt, count, start)
 
     # --- slot 0 and the run ---------------------------------------------------------------------------------------
 

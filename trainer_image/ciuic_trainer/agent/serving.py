@@ -1,8 +1,8 @@
 """What process 1 of a rank pod does from then on to its end. Called by `__main__`."""
 
 import asyncio
+import logging
 import os
-import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,8 +11,9 @@ from ciuic_api import agent_config
 from . import output
 from .beginning import Beginning
 from .hub_client import HubClient
-from .output import say
 from .runtime import Runtime
+
+logger = logging.getLogger(__name__)
 
 LAST_WORD_SECONDS = 1.0
 AGAIN_SECONDS = 5.0
@@ -20,7 +21,7 @@ AGAIN_SECONDS = 5.0
 
 async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) -> int:
     runtime = Runtime(beginning)
-    hub = HubClient(beginning.config, token, runtime.report, runtime.hear, say)
+    hub = HubClient(beginning.config, token, runtime.report, runtime.hear)
     runtime.changed = hub.changed
     connection = asyncio.create_task(stay_connected(hub))
     try:
@@ -41,7 +42,7 @@ async def stay_connected(hub: HubClient) -> None:
             task.cancel()
         error = task.exception()
         if error is not None:
-            say("".join(traceback.format_exception(error)))
+            logger.error("the connection to the operator failed with an unexpected error", exc_info=error)
         await asyncio.sleep(AGAIN_SECONDS)
 
 
@@ -52,8 +53,8 @@ def main(beginning: Beginning, asked_to_end: Sequence[int] = ()) -> None:
     try:
         # Not asyncio.run, which waits for threads in the end: one may look up the operator's name for a minute.
         code = asyncio.new_event_loop().run_until_complete(serve(beginning, token, asked_to_end))
-    except Exception as error:  # noqa: BLE001 - the process ends
-        say("".join(traceback.format_exception(error)))
+    except Exception:
+        logger.exception("the agent failed with an unexpected error")
     finally:
         # Threads of the store may be in the middle of a call: nobody waits for them.
         output.finish(LAST_WORD_SECONDS)

@@ -4,6 +4,7 @@ A job of the world size that wrote the checkpoint reads its ranks' shards as the
 blocks in which something of its ranks lies; no more than one block of each is in memory.
 """
 
+import logging
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,9 +13,10 @@ from typing import NamedTuple
 from ciuic_trainer.shared.resharding import PARTITIONED, Piece, header, nearest, plan
 from ciuic_trainer.shared.shard_format import Head, ShardFormatError, head
 
-from .output import say
 from .records import BLOCK_BYTES, Damaged, Manifest
 from .store import Store
+
+logger = logging.getLogger(__name__)
 
 
 class Content(NamedTuple):
@@ -95,7 +97,9 @@ class ShardReader:
                 (data,) = self.store.ranges([part], self.wanted)
                 if not self._is_sound(block, data):
                     raise Damaged(f"rank-{block.source:05d} in S3 fails its checksum")
-                say(f"rank-{block.source:05d} in S3 failed its checksum once and was sound when it was read again")
+                logger.warning(
+                    "rank-%05d in S3 failed its checksum once and was sound when it was read again", block.source
+                )
             yield block, memoryview(data)
 
     def _is_sound(self, block: _Block, data: bytes) -> bool:

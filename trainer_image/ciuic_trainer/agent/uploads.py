@@ -4,10 +4,10 @@ It needs no operator: an agent that is cut off goes on uploading and committing.
 still this attempt's: a cut-off attempt must not delete what its successor needs.
 """
 
+import logging
 import random
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,6 +23,8 @@ from .run_store import RunStore
 from .run_watch import NotOurs
 from .store import Exists, StoreError
 from .window import Abandoned, Window
+
+logger = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 15.0)
 IDLE_SECONDS = 1.0
@@ -56,7 +58,6 @@ class Uploads:
         claim: Callable[[], bool],
         owns: Callable[[int], bool],
         committing: Callable[[], None],
-        say: Callable[[str], None],
         deletion_seconds: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -69,7 +70,6 @@ class Uploads:
         self._claim = claim
         self._owns = owns
         self._committing = committing
-        self._say = say
         self._deletion_seconds = deletion_seconds
         self._clock = clock
         self._lock = threading.Lock()
@@ -143,7 +143,7 @@ class Uploads:
                 with pinned:
                     if not held.persist:
                         pinned.want()
-                        self._say(f"checkpoint {checkpoint} is uploaded, as a pod that holds a part of it has to go")
+                        logger.info("checkpoint %s is uploaded, as a pod that holds a part of it has to go", checkpoint)
                         self.wake()
 
     def state(self) -> UploadState:
@@ -183,8 +183,8 @@ class Uploads:
             except (StoreError, Damaged) as error:
                 failures += 1
                 self._failed(str(error))
-            except Exception as error:  # noqa: BLE001 - a thread that ends in silence would end all uploads
-                self._say("".join(traceback.format_exception(error)))
+            except Exception as error:
+                logger.exception("checkpoint upload failed with an unexpected error")
                 failures += 1
                 self._failed(f"internal error: {error!r}")
             else:
@@ -214,7 +214,7 @@ class Uploads:
             self._message = message
             self._taken_before = self._run.parts_taken
         if first:
-            self._say(f"uploads fail and are tried again: {message}")
+            logger.warning("uploads fail and are tried again: %s", message)
 
     def _recovered(self) -> None:
         with self._lock:
@@ -223,7 +223,7 @@ class Uploads:
                 now = self._clock()
                 self._uncommitted = {c: replace(w, since=now) for c, w in self._uncommitted.items()}
         if since is not None:
-            self._say(f"uploads work again after {self._clock() - since:.0f} s")
+            logger.info("uploads work again after %.0f s", self._clock() - since)
 
     def _record_going_back(self) -> None:
         """An attempt is recorded with its first commit. One that went back behind what is in S3 is recorded before: a job that
@@ -253,7 +253,7 @@ class Uploads:
         except NotHeld:
             return True  # written over in between
         except ShardCorrupt as error:
-            self._say(f"not uploaded: {error}")
+            logger.warning("not uploaded: %s", error)
             _settle(tier, held.checkpoint)
             self._give_up(held.checkpoint)
             return True
@@ -278,7 +278,7 @@ class Uploads:
             try:
                 self._run.put_shard(record, Window(payload, lambda: self._orders.count(held.checkpoint)))
             except Abandoned:
-                self._say(f"the upload of checkpoint {held.checkpoint} is given up: its branch is dead")
+                logger.info("the upload of checkpoint %s is given up: its branch is dead", held.checkpoint)
             else:
                 self._shard_seconds = max(self._shard_seconds, self._clock() - began)
                 # Before it counts as done: a commit that is due must not be forgotten between the two.
@@ -304,7 +304,7 @@ class Uploads:
                     return False
                 missing = self._run.commit(checkpoint, orders.lineage)
             except (Exists, NotOurs) as error:
-                self._say(f"checkpoint {checkpoint} is not committed: {error}")
+                logger.warning("checkpoint %s is not committed: %s", checkpoint, error)
                 self._give_up(checkpoint)
                 continue
             except Damaged as error:
@@ -316,7 +316,9 @@ class Uploads:
                 self._delete_next()  # one for one: a store with a quota takes nothing more before
                 return True
             if self._waits_in_vain(checkpoint, len(missing)):
-                self._say(f"checkpoint {checkpoint} is not committed: the shards of ranks {missing[:8]} never came")
+                logger.warning(
+                    "checkpoint %s is not committed: the shards of ranks %s never came", checkpoint, missing[:8]
+                )
                 self._give_up(checkpoint)
         if damaged is not None:
             raise damaged
@@ -342,7 +344,7 @@ class Uploads:
                 self._committed = max(checkpoint, self._committed or checkpoint)
             # Older ones that still wait for a shard are superseded.
             self._uncommitted = {c: waiting for c, waiting in self._uncommitted.items() if c.step > checkpoint.step}
-        self._say(f"checkpoint {checkpoint} is in S3")
+        logger.info("checkpoint %s is in S3", checkpoint)
 
     def _give_up(self, checkpoint: CheckpointId) -> None:
         """It will not be whole: the next one will."""
@@ -354,7 +356,7 @@ class Uploads:
         """But for the first, after all that waits: thousands of shards take minutes."""
         deleted = next(self._deleting, None)
         if deleted is not None:
-            self._say(f"deleted from S3: {deleted}")
+            logger.info("deleted from S3: %s", deleted)
         return deleted is not None
 
     def _delete_old(self, orders: Orders) -> Iterator[CheckpointId]:

@@ -5,7 +5,7 @@ Used by `runtime` on its event loop. Collecting and uploading happen in a thread
 
 import asyncio
 import json
-import traceback
+import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -19,6 +19,8 @@ from .evidence import Subject
 from .run_store import RunStore
 from .store import StoreError
 
+logger = logging.getLogger(__name__)
+
 KEPT = 8
 """Files in the pod: some failures, however long it lives."""
 Collect = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
@@ -30,7 +32,6 @@ class Witness:
     folder: Path
     """In the pod. `kubectl deepseek evidence` reads it where the store has nothing."""
     threads: Executor
-    say: Callable[[str], None]
     told: Callable[[], None]
     """Called, on the loop, when there is more to report."""
     gpus: Callable[[], dict[str, Any]]
@@ -71,9 +72,9 @@ class Witness:
         try:
             place = await asyncio.get_running_loop().run_in_executor(self.uploading, upload)
         except (StoreError, OSError) as error:
-            self.say(f"{file.name} could not be uploaded: {error}")
+            logger.warning("%s could not be uploaded: %s", file.name, error)
             return
-        self.say(f"profile: {place}")
+        logger.info("profile: %s", place)
 
     def _is_new(self, attempt: int, number: int) -> bool:
         new = (attempt, number) not in self._taken
@@ -91,8 +92,8 @@ class Witness:
         loop = asyncio.get_running_loop()
         try:
             stacks, whole = await loop.run_in_executor(self.threads, collect)
-        except Exception as error:  # noqa: BLE001 - whatever it is, recovery goes on without
-            self.say("".join(traceback.format_exception(error)))
+        except Exception as error:
+            logger.exception("collecting diagnostics failed with an unexpected error")
             stacks, whole = (), {"error": repr(error)}
         self._tell(Evidence(attempt=attempt, number=number, stacks=stacks))
         told = {"attempt": attempt, "number": number, "slot": slot, **self.gpus()}
@@ -100,7 +101,7 @@ class Witness:
         try:
             await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
         except OSError as error:
-            self.say(f"evidence could not be written to {self.folder}: {error}")
+            logger.warning("evidence could not be written to %s: %s", self.folder, error)
         if self.store is None:
             return
         name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
@@ -108,7 +109,7 @@ class Witness:
         try:
             place = await loop.run_in_executor(self.uploading, lambda: store.put_evidence(name, data))
         except StoreError as error:
-            self.say(f"evidence {name} could not be uploaded: {error}")
+            logger.warning("evidence %s could not be uploaded: %s", name, error)
             return
         self._tell(Evidence(attempt=attempt, number=number, stacks=stacks, place=place))
 
