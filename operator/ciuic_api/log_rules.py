@@ -4,22 +4,14 @@ For a script that reports no progress they are, with its exit code, all that the
 """
 
 import enum
-import re
-from functools import cache
-from re import _parser  # type: ignore[attr-defined]  # Python's own; typeshed does not have it
 from typing import Annotated, Any
 
 from pydantic import ConfigDict, Field
 
+from .patterns import find_pattern_error
 from .schema import Schema, bounded, cel, rules
 
 MOST = 16
-REPEATED = 8
-"""As often what may match in several ways may itself be repeated: `(\\S+ ){3}` skips three words."""
-POSIX_CLASS = re.compile(
-    r"(?<!\\)\[:\^?(alnum|alpha|ascii|blank|cntrl|digit|graph|lower|print|punct|space|upper|word|xdigit):\]"
-)
-"""RE2 knows them; Python takes their letters one by one and says nothing."""
 
 
 class LogAction(enum.StrEnum):
@@ -30,30 +22,6 @@ class LogAction(enum.StrEnum):
 
 def _seconds(name: str) -> Any:
     return bounded(f"watchdog.logRules[].{name}", 1, 10**7, "600 is ten minutes")
-
-
-@cache
-def _may_take_for_ever(expression: str) -> bool:
-    """Kept, as each pass over a job asks it of all its rules."""
-    return _backtracks(_parser.parse(expression))
-
-
-def _backtracks(parsed: Any, times: int = 1) -> bool:
-    """Whether what is repeated `times` holds a choice, of how often or of which: Python tries all of them together, and their
-    number grows as a power of `times`. Meanwhile it runs nothing else, so that the whole agent would be silent."""
-    for operation, what in parsed:
-        match str(operation):
-            case "MAX_REPEAT" | "MIN_REPEAT":
-                least, most, body = what
-                if (least != most and times > REPEATED) or _backtracks(body, times * int(most)):
-                    return True
-            case "BRANCH":
-                if times > REPEATED or any(_backtracks(one, times) for one in what[1]):
-                    return True
-            case "SUBPATTERN":
-                if _backtracks(what[-1], times):
-                    return True
-    return False
 
 
 def _expression(name: str) -> Any:
@@ -82,7 +50,7 @@ class LogRule(Schema):
     name: Annotated[str, Field(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
     """What the rule is called in reasons and alerts."""
     pattern: Annotated[str, _expression("pattern")]
-    """Regular expression that is looked for in every line of every rank; without look-around and back references."""
+    """A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has no lookaround or backreferences."""
     action: LogAction = LogAction.RESTART
     """`Restart`: the ranks are restarted, as after a failure. `Fail`: the job fails, where a restart would only repeat it.
     `Notify`: it is said in a condition and an event."""
@@ -95,22 +63,10 @@ class LogRule(Schema):
 
     @property
     def mistake(self) -> str | None:
-        """RE2, which the API server compiles with, knows some expressions that Python does not, and matches all in linear time."""
-        for field, value in (("pattern", self.pattern), ("stopPattern", self.stop_pattern)):
-            where = f"watchdog.logRules[].{field} of rule {self.name}"
-            if found := POSIX_CLASS.search(value or ""):
-                return (
-                    f"{where} is {value}, and Python does not know {found[0]}; write for example [0-9] for [[:digit:]]"
-                )
-            try:
-                re.compile(value or "")
-            except re.error as error:
-                return f"{where} is no regular expression to Python: {error}"
-            if _may_take_for_ever(value or ""):
-                return (
-                    f"{where} is {value}, which could take for ever on one line: it repeats what itself repeats or has"
-                    " alternatives; repeat a set of characters instead, as [a-z ]+ for ([a-z]+ )+"
-                )
+        """The error message if a pattern of this rule does not compile, otherwise None."""
+        for field, pattern in (("pattern", self.pattern), ("stopPattern", self.stop_pattern)):
+            if pattern is not None and (error := find_pattern_error(pattern)):
+                return f"watchdog.logRules[].{field} of rule {self.name} is {pattern}, which is not a valid RE2 pattern: {error}"
         return None
 
     @property

@@ -101,11 +101,11 @@ def test_annotations_that_cannot_be(meta: dict[str, str], spec: dict[str, Any], 
 
 
 def test_an_expression_that_only_the_api_server_knows_is_no_reason_to_leave_a_job_alone() -> None:
-    rules = [{"name": "x", "pattern": "a(?i)b"}, {"name": "y", "pattern": "fine"}]
+    rules = [{"name": "x", "pattern": "a{,99999999999}"}, {"name": "y", "pattern": "fine"}]
     parsed = parse(body(watchdog={"logRules": rules}))
     ((reason, sentence),) = parsed.job.problems
     assert reason is Reason.INVALID_SPEC and not parsed.spec_unreadable
-    assert sentence.startswith("watchdog.logRules[].pattern of rule x is no regular expression to Python: "), sentence
+    assert sentence.startswith("watchdog.logRules[].pattern of rule x is a{,99999999999}, which is not"), sentence
     assert next(rule.name for rule in followed(parsed.job)) == "y"
 
 

@@ -6,7 +6,7 @@ FROM scratch AS wheels
 
 FROM ${BASE}
 # Of the trainer's locked packages those that the agent imports, with theirs.
-ARG WANTED="aiohappyeyeballs aiohttp aiosignal attrs boto3 botocore frozenlist idna jmespath msgspec multidict propcache psutil python-dateutil s3transfer six typing-extensions urllib3 yarl"
+ARG WANTED="aiohappyeyeballs aiohttp aiosignal attrs boto3 botocore frozenlist google-re2 idna jmespath msgspec multidict nvidia-ml-py propcache psutil python-dateutil s3transfer six typing-extensions urllib3 yarl"
 ARG UV=uv==0.13.9
 RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirements.txt \
     --mount=type=bind,from=wheels,target=/run/build/wheels \

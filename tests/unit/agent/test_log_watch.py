@@ -91,3 +91,13 @@ def test_an_expression_that_is_none_is_said_and_the_others_are_followed(
 def test_long_lines_are_cut(ranks: Watched) -> None:
     ranks.watch.hear(0, "CUDA error: " + "x" * 10_000, whole=True)
     assert len(ranks.seen()["fatal"].line) == QUOTED_CHARACTERS
+
+
+@pytest.mark.parametrize("pattern", [".*.*.*.*x", "(a+)+x", "[[:alpha:]]x", r"\p{Han}ax"])
+def test_patterns_are_matched_by_re2(ranks: Watched, pattern: str) -> None:
+    """A backtracking engine would not finish the first two patterns, and Python's would misread the others."""
+    ranks.watch.look_for((LogPattern(name="rule", pattern=pattern),))
+    ranks.watch.hear(0, "a" * 1024, whole=True)
+    assert not ranks.seen()
+    ranks.watch.hear(0, "\udcff 错ax", whole=True)
+    assert list(ranks.seen()) == ["rule"]

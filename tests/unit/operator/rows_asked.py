@@ -125,8 +125,8 @@ ROWS: tuple[Row, ...] = (
         every(attempt(1, True, State.RUNNING), no_restart_but_told),
     ),
     Row(
-        "an expression that is none to Python is said and not followed",
-        printed({"name": "boom", "pattern": "boom!(?i)"}, {}),
+        "an invalid pattern is reported and ignored",
+        printed({"name": "boom", "pattern": "boom!{,3}"}, {}),
         Reason.TRAINING,
         no_restart_but_told,
     ),

@@ -1,32 +1,26 @@
 """Which expressions of log rules are followed, and what the shipped ones find."""
 
-import re
-
 import pytest
 
 from ciuic_api.log_rules import SHIPPED, LogRule
+from ciuic_api.patterns import compile_pattern
 
 
+@pytest.mark.parametrize("field", ["pattern", "stopPattern"])
 @pytest.mark.parametrize(
-    "pattern", ["(a+)+$", "(a|ab)*c", "(a?){30}b", "((a?){8}){8}b", "x(?:y(z*|q)){2,}", "(?:a+?,)+?b"]
+    ("pattern", "error"),
+    [
+        ("a{,99999999999}", "needs a lower bound"),
+        ("a{1001}", "invalid repetition size"),
+        (r"\pL{100}", "pattern too large"),
+        ("(?<=a)b", "invalid"),
+    ],
 )
-def test_what_could_take_for_ever_is_refused(pattern: str) -> None:
-    for field in ("pattern", "stopPattern"):
-        rule = LogRule.model_validate({"name": "slow", "pattern": "fine", "recurEverySeconds": 9, field: pattern})
-        assert rule.mistake is not None
-        assert rule.mistake.startswith(
-            f"watchdog.logRules[].{field} of rule slow is {pattern}, which could take for ever"
-        )
-
-
-@pytest.mark.parametrize("pattern", ["^step [[:digit:]]+", "[_[:alnum:]]+ done", "[^[:^space:]]x"])
-def test_classes_that_only_the_server_knows_are_refused(pattern: str) -> None:
-    """Python compiles them and finds other lines."""
-    mistake = LogRule(name="steps", pattern=pattern).mistake
-    assert mistake is not None and mistake.startswith(
-        f"watchdog.logRules[].pattern of rule steps is {pattern}, and Python"
-    )
-    assert mistake.endswith("write for example [0-9] for [[:digit:]]")
+def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: str, error: str) -> None:
+    rule = LogRule.model_validate({"name": "bad", "pattern": "fine", "recurEverySeconds": 9, field: pattern})
+    assert rule.mistake is not None
+    assert rule.mistake.startswith(f"watchdog.logRules[].{field} of rule bad is {pattern}, ")
+    assert error in rule.mistake
 
 
 @pytest.mark.parametrize(
@@ -40,6 +34,8 @@ def test_classes_that_only_the_server_knows_are_refused(pattern: str) -> None:
         "[a-z ]+x",
         "(foo){2,}",
         "(a|b)+",
+        r"version \d+(\.\d+)*",
+        r"\pL+ \pL+: .{0,200}failed",
     ],
 )
 def test_what_people_write_is_followed(pattern: str) -> None:
@@ -80,5 +76,5 @@ def test_what_people_write_is_followed(pattern: str) -> None:
     ],
 )
 def test_lines_that_libraries_print_are_known(line: str, name: str | None) -> None:
-    assert [rule.name for rule in SHIPPED if re.search(rule.pattern, line)] == ([name] if name else [])
+    assert [rule.name for rule in SHIPPED if compile_pattern(rule.pattern)(line)] == ([name] if name else [])
     assert not any(rule.mistake for rule in SHIPPED)

@@ -3,17 +3,17 @@ from the loop of `runtime`.
 """
 
 import logging
-import re
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from ciuic_api.patterns import Matcher, compile_pattern
 from ciuic_api.protocol import LogPattern, LogSeen
 
 logger = logging.getLogger(__name__)
 
 LINE_CHARACTERS = 1024
-"""Of a line, looked at: the longer it is, the longer an expression that backtracks holds up the whole agent."""
+"""Only this many characters at the start of a line are searched."""
 QUOTED_CHARACTERS = 240
 
 
@@ -31,8 +31,8 @@ class _Seen:
 @dataclass(frozen=True)
 class _Search:
     asked: LogPattern
-    pattern: re.Pattern[str]
-    stop: re.Pattern[str] | None
+    matches: Matcher
+    matches_stop: Matcher | None
 
 
 class LogWatch:
@@ -71,8 +71,8 @@ class LogWatch:
             if not whole and not search.asked.waits:
                 continue
             name = search.asked.name
-            found = search.pattern.search(line) is not None
-            stopped = whole and search.stop is not None and search.stop.search(line) is not None
+            found = search.matches(line)
+            stopped = whole and search.matches_stop is not None and search.matches_stop(line)
             if not found and not stopped:
                 continue
             now = self._clock()
@@ -117,7 +117,7 @@ class LogWatch:
 
     def _compiled(self, asked: LogPattern) -> _Search | None:
         try:
-            return _Search(asked, re.compile(asked.pattern), re.compile(asked.stop) if asked.stop else None)
-        except re.error as error:
+            return _Search(asked, compile_pattern(asked.pattern), compile_pattern(asked.stop) if asked.stop else None)
+        except ValueError as error:
             logger.warning("log rule %s is not followed: %s", asked.name, error)
             return None
