@@ -46,7 +46,9 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     "description": "Refines the rank pods: metadata and pod spec are merged over what the operator builds. The container"
     " `trainer` is the one that trains; env given here wins, except names that the protocol owns."
     " Steps longer than 30 s need a longer terminationGracePeriodSeconds, of which ranks have half for the step they are in"
-    " and a last checkpoint.",
+    " and a last checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your own"
+    " toleration for that taint. The memory tier is added to the memory request and limit; if you set neither, the pod"
+    " requests the size of the memory tier.",
     "properties": {
         "metadata": {"type": "object", "properties": {"labels": _MAP, "annotations": _MAP}},
         "spec": _POD_SPEC,

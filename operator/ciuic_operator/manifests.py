@@ -143,10 +143,6 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
-            "tolerations": [
-                {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
-                for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-            ],
             "containers": [container],
             "volumes": [
                 {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
@@ -164,7 +160,9 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
     pod = merged(pod, without_nulls(job.spec.pod_template or {}))
     if pod["spec"].get("hostNetwork"):  # else it would ask the node's name server, which does not know the operator
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
+    _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
+    _request_memory_tier(job, pod)
     _own(job, pod, slot, incarnation, platform)
     return pod
 
@@ -256,13 +254,40 @@ def _add_rdma(job: Job, pod: PodBody) -> None:
     pod["spec"]["containers"][0]["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
 
 
-def _add_to_memory_limit(pod: PodBody, tier: int) -> None:
-    """A memory-backed volume counts into its container's limit: the user's limit is what the ranks may use beside it."""
-    trainer = _trainer(pod)
-    for kind in ("requests", "limits"):
-        amounts = trainer.get("resources", {}).get(kind, {})
-        if "memory" in amounts:
-            amounts["memory"] = str(quantity_bytes(str(amounts["memory"])) + tier)
+def _add_default_tolerations(pod: PodBody) -> None:
+    """Evict the pod quickly from a failed node, unless the pod template has its own toleration for that taint."""
+    tolerations = pod["spec"].get("tolerations", [])
+    tolerated_keys = {
+        toleration.get("key", "")
+        for toleration in tolerations
+        if toleration.get("effect", "") in ("", "NoExecute") and not toleration.get("value")
+    }
+    if "" in tolerated_keys:  # An empty key matches every taint.
+        return
+    defaults = [
+        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
+        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+        if key not in tolerated_keys
+    ]
+    pod["spec"]["tolerations"] = [*defaults, *tolerations]
+
+
+def _add_to_memory_limit(pod: PodBody, tier_bytes: int) -> None:
+    """Add the memory tier to the user's requests and limits, because a memory-backed volume counts toward them."""
+    for owner in (_trainer(pod), pod["spec"]):
+        for kind in ("requests", "limits"):
+            amounts = owner.get("resources", {}).get(kind, {})
+            if "memory" in amounts:
+                amounts["memory"] = str(quantity_bytes(str(amounts["memory"])) + tier_bytes)
+
+
+def _request_memory_tier(job: Job, pod: PodBody) -> None:
+    """Request at least the memory tier, so that the scheduler reserves it."""
+    resources = _trainer(pod)["resources"]
+    tier_bytes = memory_tier_bytes(job)
+    # If there is a limit, Kubernetes uses it as the default request, and it already includes the tier.
+    if tier_bytes and "memory" not in resources.get("limits", {}):
+        resources.setdefault("requests", {}).setdefault("memory", str(tier_bytes))
 
 
 def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform) -> None:

@@ -12,8 +12,8 @@ LIST_KEYS = {
     "imagePullSecrets": "name",
 }
 """Lists that are merged by a key, as the API server does for pods; all others are replaced, but for these."""
-ADDED = ("tolerations", "add")
-"""The latter are capabilities."""
+ADDED = ("add",)
+"""Capabilities from the template are appended to those that the operator adds."""
 
 
 def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:

@@ -1499,8 +1499,8 @@ spec:
                           maxLength: 63
                         pattern:
                           type: string
-                          description: Regular expression that is looked for in every line of every rank; without look-around
-                            and back references.
+                          description: A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has
+                            no lookaround or backreferences.
                           minLength: 1
                           maxLength: 512
                           x-kubernetes-validations:
@@ -1753,7 +1753,9 @@ spec:
                 description: 'Refines the rank pods: metadata and pod spec are merged over what the operator builds. The container
                   `trainer` is the one that trains; env given here wins, except names that the protocol owns. Steps longer
                   than 30 s need a longer terminationGracePeriodSeconds, of which ranks have half for the step they are in
-                  and a last checkpoint.'
+                  and a last checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
+                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
+                  the pod requests the size of the memory tier.'
                 x-kubernetes-validations:
                 - message: 'podTemplate.spec.hostPID must not be true: the agent must be process 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'

@@ -260,3 +260,38 @@ def test_a_deepspeed_configuration_is_read_by_the_kubelet_alone() -> None:
     assert {"name": "deepspeed", **source} in pod["spec"]["volumes"]
     mount = {"name": "deepspeed", "mountPath": "/etc/ciuic/deepspeed"}
     assert mount in pod["spec"]["containers"][0]["volumeMounts"]
+
+
+NOT_READY, UNREACHABLE = "node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"
+
+
+@pytest.mark.parametrize(
+    ("toleration", "default_keys"),
+    [
+        ({"key": NOT_READY, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 600}, [UNREACHABLE]),
+        ({"key": UNREACHABLE}, [NOT_READY]),
+        ({"operator": "Exists"}, []),
+        ({"operator": "Exists", "effect": "NoSchedule"}, [NOT_READY, UNREACHABLE]),
+        ({"key": NOT_READY, "value": "other"}, [NOT_READY, UNREACHABLE]),
+    ],
+)
+def test_user_toleration_replaces_the_default(toleration: dict[str, Any], default_keys: list[str]) -> None:
+    pod = rank_pod(job(podTemplate={"spec": {"tolerations": [toleration]}}), 0, 0, PLATFORM)
+    *defaults, last = pod["spec"]["tolerations"]
+    assert [default["key"] for default in defaults] == default_keys
+    assert last == toleration
+
+
+@pytest.mark.parametrize(
+    ("resources", "expected"),
+    [
+        ({}, {"requests": {"memory": "1000"}}),
+        ({"requests": {"cpu": "1"}}, {"requests": {"cpu": "1", "memory": "1000"}}),
+        ({"requests": {"memory": "2k"}}, {"requests": {"memory": "3000"}}),
+        ({"limits": {"memory": "2k"}}, {"limits": {"memory": "3000"}}),
+    ],
+)
+def test_memory_tier_is_always_requested(resources: dict[str, Any], expected: dict[str, Any]) -> None:
+    template = {"spec": {"containers": [{"name": "trainer", "resources": resources}]}}
+    pod = rank_pod(job(podTemplate=template, checkpoint={"memory": {"sizeLimit": "1k"}}), 0, 0, PLATFORM)
+    assert pod["spec"]["containers"][0]["resources"] == expected

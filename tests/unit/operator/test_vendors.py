@@ -46,7 +46,7 @@ def test_each_vendor_has_its_own(
     of = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **described)
     pod = rank_pod(of, 0, 0, PLATFORM)
     (container,) = pod["spec"]["containers"]
-    assert container["resources"] == ({"limits": {resource: "8"}} if resource else {})
+    assert container["resources"].get("limits") == ({resource: "8"} if resource else None)
 
     (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
     launch = Launch(agent_config.decode(config), {}, tmp_path, tmp_path / "scratch")
