@@ -42,6 +42,8 @@ alerts:
   #   secretName: alerts-oncall
   #   # en or zh.
   #   language: en
+  #   # Only jobs in these namespaces may use the receiver; * is a wildcard. Default: all namespaces.
+  #   namespaces: [team-a, research-*]
 
 # Lets those who may exec into rank pods hurt a job on purpose, to see that it recovers: kubectl deepseek chaos. For
 # test clusters; pods that were made before keep what they were made with.

@@ -62,8 +62,8 @@ class AlertRoute(Schema):
             ),
         ),
     ]
-    """Name of a receiver in the chart's `alerts.receivers`. One that is not there is said in the condition
-    `UnknownReceiver`."""
+    """Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted to other
+    namespaces, it gets no alerts and the job has the condition `UnknownReceiver`."""
     when: Annotated[tuple[AlertKind, ...] | None, Field(min_length=1, max_length=len(AlertKind))] = None
     """What it is told of; absent: everything. (Not `on`, which YAML 1.1, and so kubectl, reads as `true`.)"""
 

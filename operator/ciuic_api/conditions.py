@@ -32,7 +32,7 @@ class ConditionKind(enum.StrEnum):
     STEPS_SKIPPED = "StepsSkipped", "Of the last 128 steps one was skipped, or lowered the learning rate."
     PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job trains in another precision than it was asked to."
     SPEC_IGNORED = "SpecIgnored", "A part of the spec, or an annotation, is not followed; the message says why."
-    UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that the chart does not define."
+    UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that this namespace cannot use."
     SPARE_NOT_READY = "SpareNotReady", "There are fewer spare pods than watchdog.spares wants, and somebody has to act."
     AGENT_UNREACHABLE = (
         "AgentUnreachable",

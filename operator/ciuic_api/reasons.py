@@ -26,7 +26,7 @@ class Reason(enum.StrEnum):
     )
     UNKNOWN_RECEIVER = (
         "UnknownReceiver",
-        "spec.alerts names a receiver that the chart does not define; the message lists those that it does.",
+        "spec.alerts names a receiver that does not exist or is restricted to other namespaces.",
     )
     SPEC_IGNORED = (
         "SpecIgnored",

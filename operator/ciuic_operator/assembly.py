@@ -123,7 +123,7 @@ def assemble(
         pod_events=kube.pod_events,
         obstacles=obstacles,
         cluster=cluster,
-        receivers=frozenset(receiver.name for receiver in chosen.receivers),
+        receivers=chosen.receivers,
         hub=platform.hub,
         secret=hashlib.sha256(b"neighbours" + authority.key_pem).digest(),
         now=SteadyClock(),

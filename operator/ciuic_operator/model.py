@@ -190,7 +190,7 @@ class World:
     cluster: str = ""
     """Identity of this cluster: the UID of its kube-system namespace."""
     receivers: frozenset[str] = frozenset()
-    """Names of the alert receivers that the chart defines."""
+    """The job's namespace may use the alert receivers with these names."""
     owner_alive: bool | None = None
     """Whether a job with the UID named by the run's owner lives in this cluster, from a live read; None: not asked."""
     foreign_pods: tuple[str, ...] = ()

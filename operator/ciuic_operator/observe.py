@@ -22,6 +22,7 @@ from .objects import NodeRecord, PodRecord
 from .obstacles import Obstacles
 from .parse import Parsed
 from .planner.ladder import looks_elsewhere
+from .receivers import Receiver
 from .status import seconds_since
 from .watches import Store
 
@@ -65,7 +66,7 @@ class Observe:
         pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
         obstacles: Obstacles,
         cluster: str,
-        receivers: frozenset[str],
+        receivers: tuple[Receiver, ...],
         hub: str,
         secret: bytes,
         now: Callable[[], datetime],
@@ -111,7 +112,7 @@ class Observe:
             nodes=self._nodes_of(pods, parsed.job.status),
             fleet=self._fleet(),
             cluster=self._cluster,
-            receivers=self._receivers,
+            receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
             refused=self._obstacles.refused(uid),
             hub=self._hub,
             secret=self._secret,

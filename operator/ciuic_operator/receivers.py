@@ -4,11 +4,13 @@ import enum
 import json
 import re
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Any
 
 from ciuic_api.alerting import RECEIVER_NAME_MAX
 
 LANGUAGES = ("en", "zh")
+NAMESPACE_PATTERN = r"^[a-z0-9*][-a-z0-9*]{0,62}$"
 
 
 class ReceiverType(enum.StrEnum):
@@ -27,10 +29,16 @@ class Receiver:
     name: str
     type: ReceiverType
     language: str = "en"
+    namespaces: tuple[str, ...] = ("*",)
+    """Only jobs in these namespaces may use the receiver. `*` matches any sequence of characters."""
+
+    def allows(self, namespace: str) -> bool:
+        """Return whether jobs in the namespace may send alerts to this receiver."""
+        return any(fnmatchcase(namespace, pattern) for pattern in self.namespaces)
 
 
 def receivers(text: str) -> tuple[Receiver, ...]:
-    """From a JSON list of {name, type, language}. Raises ValueError with what is wrong."""
+    """From a JSON list of {name, type, language, namespaces}. Raises ValueError with what is wrong."""
     entries = json.loads(text)
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise ValueError("it is no list of objects")
@@ -50,4 +58,10 @@ def _receiver(entry: dict[str, Any]) -> Receiver:
         raise ValueError(f"type {kind!r} of {name} is none of {', '.join(ReceiverType)}")
     if language not in LANGUAGES:
         raise ValueError(f"language {language!r} of {name} is none of {', '.join(LANGUAGES)}")
-    return Receiver(name=name, type=ReceiverType(kind), language=language)
+    namespaces = entry.get("namespaces", ["*"])
+    if not isinstance(namespaces, list) or not namespaces:
+        raise ValueError(f"namespaces of {name} is {namespaces!r}; use a non-empty list, or omit it to allow all")
+    for pattern in namespaces:
+        if not isinstance(pattern, str) or not re.fullmatch(NAMESPACE_PATTERN, pattern):
+            raise ValueError(f"namespaces of {name} contains {pattern!r}; use a name or a pattern such as team-*")
+    return Receiver(name=name, type=ReceiverType(kind), language=language, namespaces=tuple(namespaces))

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from ciuic_api.alerting import RECEIVER_NAME_MAX, AlertKind, AlertRoute
-from ciuic_operator.receivers import LANGUAGES, ReceiverType, receivers
+from ciuic_operator.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, receivers
 
 ROOT = Path(__file__).resolve().parents[2]
 SCHEMA: dict[str, Any] = json.loads((ROOT / "charts/deepseekjob/values.schema.json").read_text())
@@ -21,6 +21,7 @@ SAMPLES: list[dict[str, Any]] = [yaml.safe_load(text) for text in re.findall(r"`
 def test_the_charts_schema_is_the_operators() -> None:
     assert RECEIVER["type"]["enum"] == list(ReceiverType) and RECEIVER["language"]["enum"] == list(LANGUAGES)
     assert RECEIVER["name"]["maxLength"] == RECEIVER_NAME_MAX
+    assert RECEIVER["namespaces"]["items"]["pattern"] == NAMESPACE_PATTERN
     for name in ("oncall", "a", "a-1", "-a", "a-", "A", "a.b", ""):
         by_schema = bool(re.search(RECEIVER["name"]["pattern"], name))
         try:

@@ -150,6 +150,14 @@ def test_values_that_can_not_work_are_refused(release: str, setting: str, senten
     assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
 
 
+def test_receiver_namespaces_reach_the_operator() -> None:
+    values = RECEIVER | {"namespaces": "{team-a,ml-*}", "language": "zh"}
+    container = operator_container(render(*(f"alerts.receivers[0].{key}={value}" for key, value in values.items())))
+    env = {entry["name"]: entry.get("value") for entry in container["env"]}
+    (receiver,) = json.loads(env["CIUIC_ALERT_RECEIVERS"])
+    assert (receiver["namespaces"], receiver["language"]) == (["team-a", "ml-*"], "zh")
+
+
 def test_two_receivers_of_one_name_are_refused() -> None:
     twice = [f"alerts.receivers[{n}].{key}={value}" for n in (0, 1) for key, value in RECEIVER.items()]
     result = helm("template", "deepseekjob", str(CHART), "--set", ",".join(twice))

@@ -56,7 +56,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- fail (printf "alerts.receivers has two that are called %s; give each a name of its own" .name) -}}
 {{- end -}}
 {{- $_ := set $names .name true -}}
-{{- $told = append $told (dict "name" .name "type" .type "language" (.language | default "en")) -}}
+{{- $told = append $told (merge (omit . "secretName") (dict "language" "en")) -}}
 {{- end -}}
 {{- $told | toJson -}}
 {{- end -}}

@@ -81,7 +81,7 @@ CHINESE = Words(
         Reason.INVALID_SPEC: "spec 无法运行，详情中写明字段和改法",
         Reason.WATCHDOG_CONTRADICTION: '标签 ciuic.io/watchdog: "false" 与 spec.watchdog 同时存在，请去掉其中一个',
         Reason.SPEC_IGNORED: "spec 或注解中有一部分未被采用",
-        Reason.UNKNOWN_RECEIVER: "spec.alerts 指定的接收方在 chart 中没有定义",
+        Reason.UNKNOWN_RECEIVER: "spec.alerts 指定的接收方不存在，或不允许此命名空间使用",
         Reason.SITE_FAULT: "多个作业或节点同时故障，属于集群问题，稍后自动重启",
         Reason.SPARE_TAKES_OVER: "备用 Pod 接替丢失的 Pod",
         Reason.SPARE_NOT_READY: "备用 Pod 无法创建、调度或使用",

@@ -48,9 +48,10 @@ class Desk:
         try:
             for alert in alerts:
                 for name in {route.receiver for route in job.spec.alerts or () if route.wants(alert.kind)}:
-                    # One that the chart does not define is said on the job itself, by the planner.
                     courier = self._couriers.get(name)
-                    if courier and (not alert.quiet or courier.receiver.type is ReceiverType.ALERTMANAGER):
+                    if courier is None or not courier.receiver.allows(job.namespace):
+                        continue  # The job's UnknownReceiver condition reports this.
+                    if not alert.quiet or courier.receiver.type is ReceiverType.ALERTMANAGER:
                         courier.put(alert)
         except Exception:  # a mistake of ours in here must not hold up the job
             log.exception("%s/%s: alerts are not told", job.namespace, job.name)

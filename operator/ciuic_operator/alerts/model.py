@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
+from itertools import zip_longest
 
 from ciuic_api.alerting import AlertKind
 
@@ -67,6 +68,10 @@ class Message:
     """Alerts that this receiver should have had before and never gets."""
 
     @cached_property
-    def gravest_first(self) -> Sequence[Alert]:
-        order = list(Severity)
-        return sorted(self.alerts, key=lambda alert: (order.index(alert.severity), alert.at))
+    def display_order(self) -> Sequence[Alert]:
+        """The alerts are listed round-robin by namespace, and most severe first within each namespace."""
+        severities = list(Severity)
+        by_namespace: dict[str, list[Alert]] = {}
+        for alert in sorted(self.alerts, key=lambda alert: (severities.index(alert.severity), alert.at)):
+            by_namespace.setdefault(alert.namespace, []).append(alert)
+        return [alert for turn in zip_longest(*by_namespace.values()) for alert in turn if alert is not None]

@@ -4,7 +4,8 @@ The first alert waits for the length of a window, so that what follows it at onc
 message. The same length lies between two messages: 12 a minute, where WeCom and DingTalk take 20 and mute beyond.
 """
 
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, replace
 
 from ciuic_api.alerting import AlertKind
 
@@ -14,7 +15,7 @@ WINDOW_SECONDS = 5.0
 PATIENCE_SECONDS = 60.0
 """A job that waits is told of when it still waits after this long: autoscalers and busy stores take a while."""
 KEPT = 200
-"""Alerts that wait in one mailbox; the oldest make room."""
+"""A receiver's queue holds at most this many alerts."""
 OLD_SECONDS = 3600.0
 """What could not be delivered for this long is dropped."""
 BACKOFF_SECONDS = (5.0, 300.0)
@@ -26,6 +27,8 @@ class Entry:
     alert: Alert
     put_at: float
     due_at: float
+    isolated: bool = False
+    """The alert was part of a rejected message and is retried without the alerts of other namespaces."""
 
 
 @dataclass(frozen=True)
@@ -92,14 +95,19 @@ class Mailbox:
         return max(0.0, self._not_before - now, min(entry.due_at for entry in self._waiting) - now)
 
     def take(self, now: float, *, last: bool = False) -> Batch:
-        """Everything but what may still be withdrawn, unless this is the last time."""
+        """Remove and return the alerts for the next message. With `last`, nothing is held back."""
         young = [entry for entry in self._waiting if now - entry.put_at <= OLD_SECONDS]
         self._drop(len(self._waiting) - len(young))
+        retried_namespace = next((entry.alert.namespace for entry in young if entry.isolated), None)
         ready: list[Entry] = []
         held: list[Entry] = []
         for entry in young:
-            is_held = _may_pass(entry.alert) and entry.due_at > now and not last
-            (held if is_held else ready).append(entry)
+            too_early = _may_pass(entry.alert) and entry.due_at > now
+            out_of_turn = retried_namespace not in (None, entry.alert.namespace)
+            if (too_early or out_of_turn) and not last:
+                held.append(entry)
+            else:
+                ready.append(entry)
         self._waiting = held
         return Batch(tuple(ready), self._unsaid)
 
@@ -120,9 +128,17 @@ class Mailbox:
         self._back_off(now, asked_seconds)
 
     def refused(self, batch: Batch, now: float) -> None:
-        """The server will never take it."""
-        self._drop(len(batch.entries))
-        self._back_off(now, 0.0)
+        """Handle a message that the server rejected permanently.
+
+        One tenant's text can cause a rejection, for example through a content filter. A message with several namespaces
+        is therefore retried once per namespace, and a rejection never increases the shared backoff.
+        """
+        if len({alert.namespace for alert in batch.alerts}) > 1:
+            self._waiting = [replace(entry, isolated=True) for entry in batch.entries] + self._waiting
+            self._make_room()
+        else:
+            self._drop(len(batch.entries))
+        self._not_before = now + WINDOW_SECONDS
 
     def _back_off(self, now: float, asked_seconds: float) -> None:
         low, high = BACKOFF_SECONDS
@@ -131,9 +147,14 @@ class Mailbox:
         self._not_before = now + max(wait, min(asked_seconds, OLD_SECONDS))
 
     def _make_room(self) -> None:
-        surplus = max(0, len(self._waiting) - KEPT)
-        self._waiting = self._waiting[surplus:]
-        self._drop(surplus)
+        """Drop the oldest alerts of the namespaces that have the most, until the queue is within its limit."""
+        counts = Counter(entry.alert.namespace for entry in self._waiting)
+        while len(self._waiting) > KEPT:
+            largest = max(counts.values())
+            oldest = next(entry for entry in self._waiting if counts[entry.alert.namespace] == largest)
+            self._waiting.remove(oldest)
+            counts[oldest.alert.namespace] -= 1
+            self._drop(1)
 
     def _drop(self, count: int) -> None:
         self._unsaid += count

@@ -68,13 +68,16 @@ def _with_evidence(world: World, plan: Plan) -> Plan:
 
 
 def _unknown_receivers(world: World) -> str:
-    """Alerts that nobody would get."""
+    """Describe the receivers that the job cannot use, without revealing those of other namespaces."""
     unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
     if not unknown:
         return ""
     known = ", ".join(sorted(world.receivers)) or "none"
     names = ", ".join(unknown)
-    return f"spec.alerts names {names}, but the chart defines: {known}; correct the name or add it to alerts.receivers"
+    return (
+        f"spec.alerts names {names}, but namespace {world.job.namespace} may use only these receivers: {known};"
+        " correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers"
+    )
 
 
 def _ignored(world: World) -> str:

@@ -391,3 +391,14 @@ class TestDesk:
             desk.show(routed(["oncall"], failing(1)))
             async with asyncio.timeout(60):
                 await desk.flush(0.2)
+
+    async def test_restricted_receiver_gets_no_alerts_from_other_namespaces(self, folder: Path) -> None:
+        async with chat_server() as server:
+            restricted = courier(folder, ReceiverType.WEBHOOK, server.url)
+            restricted.receiver = replace(restricted.receiver, namespaces=("team-b",))
+            desk = Desk([restricted], lambda: NOW)
+            for namespace in ("hostile", "team-b"):
+                for status in (JobStatus(), failing(1)):
+                    desk.show(replace(routed(["oncall"], status), namespace=namespace, uid=namespace))
+            await desk.flush(60.0)
+        assert [alert["namespace"] for got in server.got for alert in got.body["alerts"]] == ["team-b"]

@@ -16,6 +16,7 @@ from ciuic_operator.model import Agent, Fleet, Node
 from ciuic_operator.objects import NodeRecord, PodRecord, pod_record
 from ciuic_operator.observe import HELD_UP_SECONDS, OWNER_SECONDS, WARNING_SECONDS, Observation, Observe
 from ciuic_operator.obstacles import Obstacles
+from ciuic_operator.receivers import Receiver, ReceiverType
 from ciuic_operator.status import timestamp
 from ciuic_operator.watches import Store
 from component_bodies import job_body, pod_body
@@ -57,7 +58,7 @@ class Sources:
             pod_events=self.pod_events,
             obstacles=self.obstacles,
             cluster="here",
-            receivers=frozenset({"oncall"}),
+            receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
             hub="wss://hub:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,

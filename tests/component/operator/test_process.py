@@ -114,14 +114,18 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(operator: OperatorProcess, j
 async def test_alerts_reach_the_chat_and_are_not_repeated(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
-    receivers = [{"name": "oncall", "type": "webhook"}, {"name": "deaf", "type": "wecom", "language": "zh"}]
+    receivers = [
+        {"name": "oncall", "type": "webhook"},
+        {"name": "deaf", "type": "wecom", "language": "zh"},
+        {"name": "private", "type": "slack", "namespaces": ["other-*"]},
+    ]
     settings = {"CIUIC_ALERT_RECEIVERS": json.dumps(receivers), "CIUIC_ALERTS_FOLDER": str(tmp_path)}
     async with chat_server() as chat:
         (tmp_path / "oncall").mkdir()
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
         await operator.start(**settings)
-        await job.runs(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody")])
-        names = "spec.alerts names nobody, but the chart defines: deaf, oncall"
+        await job.runs(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
+        names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall;"
         await eventually(
             "the unknown one is said", lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"]
         )

@@ -84,6 +84,12 @@ class TestLimits:
                 blocks = json.loads(made.body)["blocks"]
                 assert len(blocks) <= 50 and all(len(block["text"]["text"]) <= 3000 for block in blocks)
 
+    @pytest.mark.parametrize("kind", CHATS)
+    def test_flood_does_not_hide_details_of_another_namespace(self, kind: ReceiverType) -> None:
+        spam = replace(FAILED, namespace="hostile", job="j" * 50)
+        text = compose(kind, message(*[spam] * 199, RESTARTING)).body.decode()
+        assert "team/tiny" in text and "killed by SIGKILL" in text and "hostile/" in text
+
     def test_the_gravest_is_never_cut(self) -> None:
         many = message(*[RECOVERED] * 199, replace(FAILED, job="grave"))
         content = body(ReceiverType.WECOM, many)["markdown"]["content"]
@@ -113,7 +119,7 @@ class TestEscapes:
 
     def test_slack(self) -> None:
         (block,) = body(ReceiverType.SLACK, message(RESTARTING))["blocks"]
-        assert "&lt;@all&gt; &lt;!channel&gt;" in block["text"]["text"] and "<" not in block["text"]["text"]
+        assert "&lt;＠all&gt; &lt;!channel&gt;" in block["text"]["text"] and "<" not in block["text"]["text"]
         assert "&amp; " in block["text"]["text"] and block["text"]["text"].count("`") == 2
 
     def test_feishu(self) -> None:
@@ -125,6 +131,19 @@ class TestEscapes:
         odd = replace(RESTARTING, reason="<@all>", node="<@all>", job="<@all>")
         for kind in (ReceiverType.WECOM, ReceiverType.DINGTALK):
             assert "<@" not in compose(kind, message(odd)).body.decode()
+
+    @pytest.mark.parametrize("kind", [*CHATS, ReceiverType.ALERTMANAGER])
+    def test_bare_links_and_mentions_are_defanged(self, kind: ReceiverType) -> None:
+        hostile = "https://evil.test dingtalk://open www.evil.test evil.test/login 请看evil.com @all <!here>"
+        text = compose(kind, message(replace(RESTARTING, message=hostile, evidence=hostile))).body.decode()
+        assert "evil" in text and not re.search(r"://|evil\.|@|<!", text)
+
+    def test_html_entities_cannot_spell_a_link(self) -> None:
+        assert "&" not in plain("https&colon;//evil&#46;test")
+
+    def test_paths_and_resource_names_are_not_defanged(self) -> None:
+        text = "torch.cuda.OutOfMemoryError in /lib/python3.12/train.py, nvidia.com/gpu, s3://bucket/run"
+        assert plain(text) == text
 
     def test_plain_keeps_what_people_search_for(self) -> None:
         assert (

@@ -197,3 +197,30 @@ class TestBounds:
         box.put(RESTARTING, 0.0)
         batch = box.take(age)
         assert len(batch.entries) == told and box.dropped == 1 - told
+
+
+class TestFairness:
+    SPAM = replace(FAILED, namespace="hostile", job_uid="spam")
+
+    def test_flood_evicts_only_its_own_namespace(self) -> None:
+        box = Mailbox()
+        for alert in (RESTARTING, *[self.SPAM] * 2 * KEPT, RECOVERED):
+            box.put(alert, 0.0)
+        assert box.take(5.0).alerts == (RESTARTING, *[self.SPAM] * (KEPT - 2), RECOVERED)
+        assert box.dropped == KEPT + 2
+
+    def test_rejected_text_neither_drops_nor_starves_other_namespaces(self) -> None:
+        box, delivered = Mailbox(), []
+        for now in range(200):
+            box.put(self.SPAM, now)
+            if now == 100:
+                box.put(RESTARTING, now)
+            if box.due_in(now) == 0.0:
+                batch = box.take(now)
+                if self.SPAM in batch.alerts:
+                    box.refused(batch, now)
+                else:
+                    box.sent(batch, now)
+                    delivered.append((now, batch.alerts))
+        ((sent_at, alerts),) = delivered
+        assert alerts == (RESTARTING,) and sent_at <= 100 + 3 * WINDOW_SECONDS

@@ -23,6 +23,9 @@ def test_the_chart_writes_a_list() -> None:
         ({"name": "x" * 41, "type": "slack"}, "is not made of lower-case"),
         ({"name": "x", "type": "irc"}, "type 'irc' of x is none of wecom, dingtalk"),
         ({"name": "x", "type": "slack", "language": "fr"}, "language 'fr' of x is none of en, zh"),
+        ({"name": "x", "type": "slack", "namespaces": []}, "use a non-empty list"),
+        ({"name": "x", "type": "slack", "namespaces": "team"}, "use a non-empty list"),
+        ({"name": "x", "type": "slack", "namespaces": ["Team A"]}, "namespaces of x contains 'Team A'"),
     ],
 )
 def test_a_mistake_is_named(entry: dict[str, Any], sentence: str) -> None:
@@ -34,3 +37,9 @@ def test_a_mistake_is_named(entry: dict[str, Any], sentence: str) -> None:
 def test_what_is_no_list_of_different_receivers(text: str) -> None:
     with pytest.raises(ValueError):
         receivers(text)
+
+
+@pytest.mark.parametrize(("namespace", "allowed"), [("a", True), ("ab", False), ("ml-1", True), ("xml-1", False)])
+def test_namespace_patterns_match_whole_names(namespace: str, allowed: bool) -> None:
+    (receiver,) = receivers(json.dumps([{"name": "x", "type": "slack", "namespaces": ["a", "ml-*"]}]))
+    assert receiver.allows(namespace) is allowed

@@ -38,7 +38,8 @@ def test_nothing_is_said_when_all_are_known(named: tuple[str, ...]) -> None:
 def test_an_unknown_one_is_said_in_condition_and_event_and_nothing_else_changes() -> None:
     plan = planner.plan(situation(status(), "oncall", "oncal"))
     held = said(plan)
-    assert held is not None and held[0] == "True" and "names oncal, but the chart defines: oncall" in held[1]
+    assert held is not None and held[0] == "True"
+    assert "names oncal, but namespace team may use only these receivers: oncall;" in held[1]
     assert events(plan) == [held[1]]
     assert plan.status.state is State.RUNNING and plan.reason is Reason.TRAINING and plan.directives
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit, urlunsplit
 from ..model import Alert, Message, Severity
 from ..secrecy import Secrets
 from ..words import told
-from .layout import WORDS
+from .layout import WORDS, plain
 from .wire import Answer, Outgoing, Verdict, as_json, judge_status
 
 PATH = "/api/v2/alerts"
@@ -36,6 +36,8 @@ def _one(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
     text = told(alert, words)
     annotations = {"summary": text.headline, "description": alert.message, "reason": alert.reason}
     annotations |= {"details": "; ".join(f"{label}: {line}" for label, line in text.lines)}
+    # Alertmanager templates copy annotations into chat messages without escaping them.
+    annotations = {name: plain(value) for name, value in annotations.items()}
     _, annotations["first"], annotations["next"] = text.next or ("", "", "")
     begun = replace(alert, over=False)
     labels = {

@@ -1,6 +1,6 @@
 """The custom robot of a Feishu or Lark group (飞书): a post of plain text tags, signed in the body. Pure.
 
-A post takes text as it is; only the mention tag of other message kinds is made harmless, in case a client reads it.
+A post has no markup, but clients still activate mention tags and bare URLs in it.
 """
 
 import base64
@@ -11,7 +11,7 @@ from typing import Any
 
 from ..model import Message
 from ..secrecy import Secrets
-from .layout import Content, fitted, one_line, rows
+from .layout import Content, defang, fitted, one_line, rows
 from .wire import Answer, Outgoing, Verdict, as_json, judge_code
 
 LIMIT_BYTES = 18_000
@@ -36,17 +36,17 @@ def post(content: Content) -> dict[str, Any]:
     lines: list[str] = []
     alone = len(content.told) == 1
     for one in content.told:
-        lines += [] if alone else [one.headline]
-        lines += [f"{label}: {text}" for label, text in rows(one, content.then, str, str)]
+        lines += [] if alone else [defang(one.headline)]
+        lines += [f"{label}: {text}" for label, text in rows(one, content.then, defang, str)]
     lines += content.remarks
     return {
-        "title": literal(content.title),
+        "title": literal(defang(content.title)),
         "content": [[{"tag": "text", "text": literal(line)}] for line in lines],
     }
 
 
 def literal(text: str) -> str:
-    return one_line(text).replace("<at", "＜at")
+    return one_line(text).replace("<", "＜")
 
 
 def judge(answer: Answer) -> Verdict:

@@ -6,7 +6,7 @@ from typing import Any
 from ..model import Message, Severity
 from ..secrecy import Secrets
 from ..words import Told
-from .layout import Content, fitted, one_line, rows
+from .layout import Content, defang, fitted, one_line, rows
 from .wire import Answer, Outgoing, Verdict, as_json, judge_status
 
 SECTION_CHARACTERS = 3000
@@ -45,10 +45,15 @@ def _section(one: Told, then: str) -> str:
 
 
 def _code(command: str) -> str:
-    return f"`{escaped(command)}`"
+    return f"`{_escape_markup(command)}`"
 
 
 def escaped(text: str) -> str:
+    """Return text that Slack displays without mentions or links."""
+    return _escape_markup(defang(text))
+
+
+def _escape_markup(text: str) -> str:
     """Slack's three entities: with them no <!channel>, <@user> or link comes out of it. A backtick would end a code."""
     return one_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
 
