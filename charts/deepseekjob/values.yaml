@@ -45,6 +45,12 @@ alerts:
   #   # Only jobs in these namespaces may use the receiver; * is a wildcard. Default: all namespaces.
   #   namespaces: [team-a, research-*]
 
+# When at least 5 jobs, and 10% of the jobs in a namespace, fail within a minute, they restart with exponential backoff
+# and the failures do not count toward their restart limits. Other namespaces are not affected.
+correlatedFailures:
+  # The total backoff per job. After it, the restart limits and crash-loop detection apply again. 0 turns this off.
+  maxBackoffSeconds: 1800
+
 # Lets those who may exec into rank pods hurt a job on purpose, to see that it recovers: kubectl deepseek chaos. For
 # test clusters; pods that were made before keep what they were made with.
 chaos:

@@ -157,6 +157,21 @@ class Pause(Schema):
     """The failure is the job's own, and came twice: a third one ends the job."""
 
 
+MAX_CORRELATED_BACKOFF_SECONDS = 1800
+"""The default of the chart value correlatedFailures.maxBackoffSeconds."""
+
+
+class CorrelatedFailure(Schema):
+    """The backoff that the job has used for failures that it shared with other jobs in its namespace."""
+
+    backoff_seconds: int
+    """Total so far. Once it reaches the operator's limit, failures count toward the job's restart limits again."""
+    last_restart_time: str
+    """When the job last restarted after a correlated failure, in RFC 3339 format."""
+    step: int
+    """The last completed step at that time."""
+
+
 class AvoidedNode(Schema):
     """A node that the job's pods keep off: ranks failed there, or it is about to go."""
 
@@ -272,6 +287,7 @@ class JobStatus(Schema):
     lost_steps: int = 0
     """Steps that were completed and had to be done again, all restarts together."""
     budget: Budget | None = None
+    correlated_failure: CorrelatedFailure | None = None
     pause: Pause | None = None
     """While it is set, what failed waits for its restart."""
     avoided: Annotated[tuple[AvoidedNode, ...], Field(max_length=AVOIDED_KEPT + GOING_KEPT)] = ()

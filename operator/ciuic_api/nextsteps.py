@@ -57,7 +57,7 @@ STEPS: dict[Reason, Step] = {
     Reason.POD_FAILED: Step(_DESCRIBE),
     Reason.POD_EVICTED: Step(_NODE),
     Reason.STORAGE_EXCEEDED: Step("kubectl {n}get events --field-selector reason=Evicted"),
-    Reason.SITE_FAULT: Step("kubectl get dsj --all-namespaces"),
+    Reason.SITE_FAULT: Step("kubectl {n}get dsj"),
     Reason.NODE_LOST: Step(_NODE),
     Reason.POD_LOST: Step(_NODE),
     Reason.PODS_APART: Step(_NODE),

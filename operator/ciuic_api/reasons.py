@@ -173,8 +173,8 @@ class Reason(enum.StrEnum):
     )
     SITE_FAULT = (
         "SiteFault",
-        "Many jobs, or several nodes of one, fail at once: the site is at fault. Restarts wait, longer each time, and go on"
-        " by themselves; nobody is blamed. `kubectl deepseek restart` restarts a job at once.",
+        "Correlated failure: many jobs in the namespace, or several nodes of this job, failed together. The job restarts"
+        " after a backoff and no node is excluded. `kubectl deepseek restart` skips the backoff.",
     )
     STALLED = (
         "Stalled",

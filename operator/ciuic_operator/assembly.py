@@ -124,6 +124,7 @@ def assemble(
         obstacles=obstacles,
         cluster=cluster,
         receivers=chosen.receivers,
+        max_correlated_backoff_seconds=chosen.max_correlated_backoff_seconds,
         hub=platform.hub,
         secret=hashlib.sha256(b"neighbours" + authority.key_pem).digest(),
         now=SteadyClock(),

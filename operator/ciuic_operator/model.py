@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from ciuic_api.job import JobSpec
-from ciuic_api.jobstatus import JobStatus
+from ciuic_api.jobstatus import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.names import SPARE
 from ciuic_api.protocol import TERMINATED_EXIT_CODE, Directive, Report
 from ciuic_api.reasons import Reason
@@ -163,11 +163,11 @@ class Node:
 
 @dataclass(frozen=True, kw_only=True)
 class Fleet:
-    """All jobs of the cluster that have ranks."""
+    """The active jobs of one namespace."""
 
     jobs: int = 0
     failing: int = 0
-    """Of them, those that failed in the last minute or wait for the site."""
+    """How many of them had made progress and then failed within the last minute."""
 
 
 def completed_step(reports: Iterable[Report]) -> int | None:
@@ -198,6 +198,9 @@ class World:
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
     """Nodes that are ready and hold no rank pod of any job. Looked up where a pod is lost or ranks failed of late only."""
     fleet: Fleet = Fleet()
+    """The jobs in this job's namespace."""
+    max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
+    """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
     refused: str = ""
     """The server's words when it refused a pod of this job last (quota, an admission policy); empty since it took one."""
     held_up: Mapping[str, str] = field(default_factory=dict)

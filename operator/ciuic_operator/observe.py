@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from ciuic_api.jobstatus import TERMINAL, JobStatus, State
+from ciuic_api.jobstatus import JobStatus
 from ciuic_api.names import NO_SLOT
 
 from .errors import KubeError, NotFound
@@ -21,9 +21,9 @@ from .model import Agent, Fleet, Job, Node, Pod, World
 from .objects import NodeRecord, PodRecord
 from .obstacles import Obstacles
 from .parse import Parsed
+from .planner.breaker import count_failing_jobs
 from .planner.ladder import looks_elsewhere
 from .receivers import Receiver
-from .status import seconds_since
 from .watches import Store
 
 log = logging.getLogger(__name__)
@@ -32,8 +32,6 @@ OWNER_SECONDS = 5.0
 """How long an answer `the owner lives` is believed. A UID that is gone never comes back."""
 
 FLEET_SECONDS = 1.0
-LATELY_SECONDS = 60.0
-"""Failures of different jobs within this time are failures at once."""
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
 HELD_UP_SECONDS = 8.0
 """A pod on a node that has not started for this long is asked after, and again after as long."""
@@ -67,6 +65,7 @@ class Observe:
         obstacles: Obstacles,
         cluster: str,
         receivers: tuple[Receiver, ...],
+        max_correlated_backoff_seconds: int,
         hub: str,
         secret: bytes,
         now: Callable[[], datetime],
@@ -83,11 +82,12 @@ class Observe:
         self._obstacles = obstacles
         self._cluster = cluster
         self._receivers = receivers
+        self._max_correlated_backoff_seconds = max_correlated_backoff_seconds
         self._hub = hub
         self._secret = secret
         self._now = now
         self._clock = clock
-        self._fleet_known: tuple[Fleet, float] | None = None
+        self._fleet_known: tuple[dict[str, Fleet], float] | None = None
         self._owners: dict[str, tuple[bool, float]] = {}
         self._asked: dict[str, tuple[dict[str, str], float]] = {}
         """By job: what was found out of a pod that does not start, and when."""
@@ -110,7 +110,8 @@ class Observe:
             pods=pods,
             agents={pod.uid: heard[pod.uid] for pod in pods if pod.uid in heard},
             nodes=self._nodes_of(pods, parsed.job.status),
-            fleet=self._fleet(),
+            fleet=self._fleet(parsed.job.namespace),
+            max_correlated_backoff_seconds=self._max_correlated_backoff_seconds,
             cluster=self._cluster,
             receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
             refused=self._obstacles.refused(uid),
@@ -137,13 +138,12 @@ class Observe:
         names = {pod.node for pod in pods if pod.node is not None} | {one.node for one in status.avoided if one.going}
         return {name: record.node for name in names for record in self._nodes.by("name", name)}
 
-    def _fleet(self) -> Fleet:
+    def _fleet(self, namespace: str) -> Fleet:
         """Looks at every job: once a second is enough for all of them."""
         if self._fleet_known is None or self._clock() - self._fleet_known[1] >= FLEET_SECONDS:
-            now = self._now()
-            failing = [_fails(parsed.job.status, now) for parsed in self._jobs.all() if _has_ranks(parsed.job.status)]
-            self._fleet_known = Fleet(jobs=len(failing), failing=sum(failing)), self._clock()
-        return self._fleet_known[0]
+            fleets = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
+            self._fleet_known = fleets, self._clock()
+        return self._fleet_known[0].get(namespace, Fleet())
 
     def _free_nodes(self, world: World) -> dict[str, Node]:
         if not looks_elsewhere(world):
@@ -237,18 +237,6 @@ def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
     at, is_warning, newest = max(dated, key=lambda one: one[:2])
     holds = is_warning and (now - at).total_seconds() < WARNING_SECONDS
     return f"{newest.reason}: {newest.message}" if holds else ""
-
-
-def _has_ranks(status: JobStatus) -> bool:
-    return status.attempt > 0 and status.state not in (*TERMINAL, State.SUSPENDED)
-
-
-def _fails(status: JobStatus, now: datetime) -> bool:
-    """Disruptions are no failures, unless they hit several nodes at once. What a job waits for before its own last try says
-    nothing of the site."""
-    last = status.ledger[-1] if status.ledger else None
-    lately = last is not None and (last.counted or last.site) and seconds_since(last.at, now) <= LATELY_SECONDS
-    return lately or (status.pause is not None and not status.pause.again)
 
 
 def _does_not_start(pod: Pod, now: datetime) -> bool:

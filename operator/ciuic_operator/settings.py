@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from ciuic_api.jobstatus import MAX_CORRELATED_BACKOFF_SECONDS
 from ciuic_api.protocol import PATH
 
 from .receivers import Receiver, receivers
@@ -61,6 +62,8 @@ class Settings:
     """Of CIUIC_ALERT_RECEIVERS: the chart's alerts.receivers, without their Secrets."""
     alerts_folder: str = "/etc/deepseekjob/alerts"
     """Holds a folder for each receiver, with the files `url` and `secret`: its Secret, mounted."""
+    max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
+    """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
     chaos_allowed: bool = False
     """Of CIUIC_CHAOS_ALLOWED: whether ranks of new pods may be hurt on purpose."""
     exit_hook: ExitHook | None = None
@@ -102,6 +105,9 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         log_level=level,
         receivers=_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
         alerts_folder=text("CIUIC_ALERTS_FOLDER", "/etc/deepseekjob/alerts"),
+        max_correlated_backoff_seconds=_parse_limit_seconds(
+            environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
+        ),
         chaos_allowed=_switch(environ, "CIUIC_CHAOS_ALLOWED"),
         exit_hook=_exit_hook(environ.get("CIUIC_TEST_EXIT_AT", "")),
     )
@@ -119,6 +125,13 @@ def _seconds(environ: Mapping[str, str], name: str, default: float) -> float:
     if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) or float(text) < 3:
         raise SettingsError(f"{name} is {text!r}; write seconds, at least 3")
     return float(text)
+
+
+def _parse_limit_seconds(environ: Mapping[str, str], name: str, default: int) -> int:
+    text = environ.get(name) or str(default)
+    if not text.isdecimal():
+        raise SettingsError(f"{name} is {text!r}; write a whole number of seconds, or 0 to turn it off")
+    return int(text)
 
 
 def _switch(environ: Mapping[str, str], name: str) -> bool:

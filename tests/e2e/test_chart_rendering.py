@@ -87,6 +87,11 @@ def test_the_operator_leaves_a_lost_node_as_soon_as_rank_pods_do() -> None:
         assert len(found) == 2 + len(values)
 
 
+def test_correlated_failure_backoff_can_be_turned_off() -> None:
+    container = operator_container(render("correlatedFailures.maxBackoffSeconds=0"))
+    assert {"name": "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "value": "0"} in container["env"]
+
+
 def test_chaos_is_off_unless_it_is_asked_for() -> None:
     def told(*values: str) -> dict[str, str]:
         return {one["name"]: one.get("value", "") for one in operator_container(render(*values))["env"]}

@@ -10,11 +10,18 @@ from ranks import send
 
 pytestmark = pytest.mark.e2e
 JOBS = 6
-ENDLESS = "import time\nwhile True: time.sleep(1)"
+ENDLESS = """
+import os, time
+from ciuic_trainer import progress
+progress.step(int(os.environ["CIUIC_ATTEMPT"]))
+while True: time.sleep(1)
+"""
 
 
 def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
+    for job in fleet:
+        job.wait("the first step", lambda status: status.get("highestStep", 0) > 0)
     attempt = 1
     while trains := [job for job in fleet if is_over(job, attempt) == "Running"]:
         # That many fail is known a second later, and the first failure that is the site's costs no wait.
@@ -23,7 +30,10 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
         attempt += 1
     for job in fleet:
         status = job.wait_reason("SiteFault")
-        assert f"{JOBS} of {JOBS} jobs have failed of late: the restart waits until" in status["message"]
+        assert (
+            f"{JOBS} of {JOBS} jobs in the namespace failed within a minute: the restart waits until"
+            in status["message"]
+        )
         assert "SIGKILL" in status["message"], "its own failure is said, too"
     asked, *others = fleet
     before = asked.status()["attempt"]

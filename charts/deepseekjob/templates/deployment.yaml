@@ -78,6 +78,10 @@ spec:
             - name: CIUIC_ALERTS_FOLDER
               value: /etc/deepseekjob/alerts
             {{- end }}
+            {{- with .Values.correlatedFailures }}
+            - name: CIUIC_MAX_CORRELATED_BACKOFF_SECONDS
+              value: {{ .maxBackoffSeconds | int | quote }}
+            {{- end }}
             {{- if (.Values.chaos).allowed }}
             - name: CIUIC_CHAOS_ALLOWED
               value: "true"

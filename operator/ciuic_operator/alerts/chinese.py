@@ -82,7 +82,7 @@ CHINESE = Words(
         Reason.WATCHDOG_CONTRADICTION: '标签 ciuic.io/watchdog: "false" 与 spec.watchdog 同时存在，请去掉其中一个',
         Reason.SPEC_IGNORED: "spec 或注解中有一部分未被采用",
         Reason.UNKNOWN_RECEIVER: "spec.alerts 指定的接收方不存在，或不允许此命名空间使用",
-        Reason.SITE_FAULT: "多个作业或节点同时故障，属于集群问题，稍后自动重启",
+        Reason.SITE_FAULT: "同一命名空间的多个作业或本作业的多个节点同时故障，退避后自动重启",
         Reason.SPARE_TAKES_OVER: "备用 Pod 接替丢失的 Pod",
         Reason.SPARE_NOT_READY: "备用 Pod 无法创建、调度或使用",
         Reason.AGENTS_ELSEWHERE: "训练 Pod 由另一处安装的 operator 启动，仍在连接其地址；暂停并恢复任务即可移交",

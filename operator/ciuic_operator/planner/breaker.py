@@ -1,22 +1,28 @@
-"""Restarts that wait. Pure; called by `failing` with what is about to cost one.
+"""Restart backoff.
 
-Failures that no job and no node of its own explains are the site's: nobody is blamed, and what fails again after a pause waits
-twice as long. A failure of the job's own waits once, before the last try.
+A failure is correlated when many jobs in one namespace fail together. It does not count toward the job's restart limits, and
+the job restarts with exponential backoff until it has used the total that the chart allows. A job also backs off when it
+repeatedly loses several nodes, and once before the last attempt of a crash loop. See decision 0018.
 """
 
-from datetime import timedelta
+from collections import Counter
+from collections.abc import Iterable
+from datetime import datetime, timedelta
 
-from ciuic_api.jobstatus import Pause, State
+from ciuic_api.jobstatus import TERMINAL, CorrelatedFailure, JobStatus, Pause, State
 from ciuic_api.reasons import Reason
 
 from ..health import JUDGED, Fault
-from ..model import Plan, World
+from ..model import Fleet, Job, Plan, World
 from ..status import changed, parse_time, seconds_since, timestamp
 from .plans import say
 
 FAILED_JOBS = 5
 FAILED_SHARE = 0.1
-"""So many jobs that failed of late, and so large a part of all that run, have one cause."""
+CORRELATION_WINDOW_SECONDS = 60
+"""Failures are correlated when at least this number and share of a namespace's jobs fail within this time."""
+RECURRENCE_SECONDS = 600
+"""A job that fails again this soon after a correlated failure, without progress, is assumed to fail for the same cause."""
 PAUSE_SECONDS = 60
 LONGEST_PAUSE_SECONDS = 900
 
@@ -58,10 +64,84 @@ def _waits(world: World, fault: Fault, pause: Pause) -> Plan | None:
     return say(world, status, State.RESTARTING, reason, message, urgent=new, warning=True, recheck_after=left)
 
 
-def of_the_site(world: World) -> bool:
-    """Whether the failure is no doing of the job, and costs nothing of its budget."""
-    pause = world.job.status.pause
-    return _many_jobs_fail(world) or (pause is not None and pause.free)
+def is_correlated(world: World, fault: Fault) -> bool:
+    """Return whether the failure is shared with other jobs and therefore exempt from the job's restart limits."""
+    status = world.job.status
+    if status.pause is not None and status.pause.free:
+        return True
+    is_single_disruption = not fault.counted and fault.nodes < 2
+    if is_single_disruption or not has_made_progress(status) or _remaining_backoff_seconds(world) <= 0:
+        return False
+    return _many_jobs_fail(world) or _is_recurrence(world)
+
+
+def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
+    """Add the backoff that ends now to the job's total.
+
+    An immediate restart is charged as the shortest backoff, so the number of exempt restarts is bounded too.
+    """
+    pause, seconds = world.job.status.pause, PAUSE_SECONDS
+    if pause is not None:
+        end = min(world.now, parse_time(pause.until))
+        seconds = max(seconds, round(seconds_since(pause.since, end)))
+    record = CorrelatedFailure(
+        backoff_seconds=_used_backoff_seconds(world) + seconds,
+        last_restart_time=timestamp(world.now),
+        step=world.reached,
+    )
+    return changed(status, correlated_failure=record)
+
+
+def has_made_progress(status: JobStatus) -> bool:
+    """Return whether the job has ever completed a step, committed a checkpoint or reached the minimum uptime."""
+    return status.highest_step > 0 or status.last_committed is not None or status.proven
+
+
+def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, Fleet]:
+    """Count the active and the recently failed jobs of each namespace."""
+    active = [job for job in jobs if job.status.attempt > 0 and job.status.state not in (*TERMINAL, State.SUSPENDED)]
+    totals = Counter(job.namespace for job in active)
+    failing = Counter(
+        job.namespace for job in active if has_made_progress(job.status) and _failed_recently(job.status, now)
+    )
+    return {namespace: Fleet(jobs=total, failing=failing[namespace]) for namespace, total in totals.items()}
+
+
+def _failed_recently(status: JobStatus, now: datetime) -> bool:
+    # Only the time of detection counts. If a backoff or its end counted, waiting jobs would keep each other waiting.
+    if status.pause is not None and status.pause.since is not None:
+        return seconds_since(status.pause.since, now) <= CORRELATION_WINDOW_SECONDS
+    if not status.ledger:
+        return False
+    last = status.ledger[-1]
+    waited_milliseconds = last.stages.decide if last.stages is not None else None
+    age_seconds = seconds_since(last.at, now) + (waited_milliseconds or 0) / 1000
+    return (last.counted or last.site) and age_seconds <= CORRELATION_WINDOW_SECONDS
+
+
+def _is_recurrence(world: World) -> bool:
+    # Backoff spreads the restarts out, so during a long outage the jobs no longer fail within the same minute.
+    record = world.job.status.correlated_failure
+    if record is None or world.reached > record.step:
+        return False
+    return seconds_since(record.last_restart_time, world.now) <= RECURRENCE_SECONDS
+
+
+def _used_backoff_seconds(world: World) -> int:
+    """Return the job's total backoff, which resets after progress and one restart window under the normal limits."""
+    job, record = world.job, world.job.status.correlated_failure
+    if record is None:
+        return 0
+    failed_at = parse_time(job.status.pause.since) if job.status.pause and job.status.pause.since else world.now
+    reset_seconds = max(job.watching.restarts.window_seconds, RECURRENCE_SECONDS)
+    has_expired = seconds_since(record.last_restart_time, failed_at) > reset_seconds
+    # A custom script does not have to report steps.
+    has_progressed = world.reached > record.step or job.spec.training is None
+    return 0 if has_expired and has_progressed else record.backoff_seconds
+
+
+def _remaining_backoff_seconds(world: World) -> int:
+    return world.max_correlated_backoff_seconds - _used_backoff_seconds(world)
 
 
 def _begun(world: World, fault: Fault) -> Pause | None:
@@ -70,15 +150,17 @@ def _begun(world: World, fault: Fault) -> Pause | None:
         if not entry.site or seconds_since(entry.at, world.now) > window_seconds:
             break
         before += 1
-    fleet = _many_jobs_fail(world)
-    if not fleet and fault.nodes < 2:
-        return None
-    if not before and not (fleet and fault.reason in JUDGED):
-        return None  # once they are tried again at once, but for ranks that live: what holds up all jobs may pass
     seconds = min(LONGEST_PAUSE_SECONDS, PAUSE_SECONDS * 2 ** max(0, before - 1))
-    failed = f"{world.fleet.failing} of {world.fleet.jobs} jobs have failed of late"
-    why = failed if fleet else f"{fault.nodes} nodes of the job failed at once, and not for the first time"
-    return _pause(world, seconds, why, free=fleet)
+    # The first restart is immediate, except for stalled ranks: they may resume when the shared cause is resolved.
+    if is_correlated(world, fault) and (before or fault.reason in JUDGED):
+        why = "the job failed again after a correlated failure in its namespace"
+        if _many_jobs_fail(world):
+            why = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
+        return _pause(world, min(seconds, _remaining_backoff_seconds(world)), why, free=True)
+    if fault.nodes > 1 and before and world.max_correlated_backoff_seconds:
+        why = f"{fault.nodes} nodes of the job failed at once, and not for the first time"
+        return _pause(world, min(seconds, world.max_correlated_backoff_seconds), why)
+    return None
 
 
 def _pause(world: World, seconds: float, why: str, *, free: bool = False, again: bool = False) -> Pause:

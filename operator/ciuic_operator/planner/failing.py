@@ -6,7 +6,6 @@ from dataclasses import replace
 from datetime import timedelta
 
 from ciuic_api.accounts import Stages
-from ciuic_api.job import JobSpec
 from ciuic_api.jobstatus import (
     LEDGER_KEPT,
     QUARANTINE_KEPT,
@@ -21,11 +20,11 @@ from ciuic_api.protocol import STOPPED_EXIT_CODE
 from ciuic_api.reasons import HARDWARE, Reason
 
 from ..account import moment
-from ..health import DISRUPTIONS, Fault, faults
+from ..health import Fault, faults
 from ..model import RECONNECT_SECONDS, Plan, World
 from ..silence import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
 from ..status import MESSAGE_MAX, changed, seconds_since, timestamp
-from .breaker import before_last_try, of_the_site, paused
+from .breaker import before_last_try, has_made_progress, is_correlated, paused, record_correlated_failure
 from .ladder import leaves_node
 from .parting import last_checkpoint
 from .plans import fail, next_attempt, say
@@ -143,7 +142,9 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
         waited = seconds_since(job.status.pause.since, world.now)
         since = fault.seconds_ago or waited  # what only Kubernetes says of a pod has no time of its own
         fault = replace(fault, seconds_ago=since, known_seconds_ago=max(fault.known_seconds_ago, waited))
-    fault, status = replace(fault, free=of_the_site(world)), changed(status, pause=None)
+    fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, pause=None)
+    if fault.free:
+        status = record_correlated_failure(world, status)
     status = _noted(world, status, fault)
     if not job.watchdog:
         message = (
@@ -166,7 +167,7 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
 
 def hopeless(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     """The end of a job that fails in a loop or too often; `fault` is the newest in the ledger of `status`."""
-    if loop := _crash_loop(world, status) or _never_ran(world.job.spec, status):
+    if loop := _crash_loop(world, status):
         return fail(world, status, Reason.CRASH_LOOP, f"{loop}: {fault.message}")
     restarts = world.job.watching.restarts
     if fault.counted and status.budget is not None and status.budget.used > restarts.max:
@@ -249,7 +250,7 @@ def _is_last_try(world: World, status: JobStatus, fault: Fault) -> bool:
     """Whether one more failure like this, the newest in the ledger, is a crash loop of a job that has got somewhere before.
     Of others the author waits for the answer."""
     may_pass = fault.counted and fault.reason not in LASTS
-    return may_pass and _has_run(status) and bool(_got_nowhere(world, status, CRASH_LOOP_FAILURES - 1))
+    return may_pass and has_made_progress(status) and bool(_got_nowhere(world, status, CRASH_LOOP_FAILURES - 1))
 
 
 def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True) -> str:
@@ -280,19 +281,3 @@ def _at_one_place(status: JobStatus) -> list[LedgerEntry]:
             failures.append(entry)
         went_on_from = restored
     return failures
-
-
-def _has_run(status: JobStatus) -> bool:
-    return status.highest_step > 0 or status.last_committed is not None or status.proven
-
-
-def _never_ran(spec: JobSpec, status: JobStatus) -> str:
-    """Jobs that are wrong by themselves and fail together look like a fault of the site. One that has not got anywhere yet
-    loses nothing when it ends; all others wait for as long as it takes."""
-    if _has_run(status):
-        return ""
-    own = [entry for entry in status.ledger if entry.reason not in DISRUPTIONS]
-    if len(own) < LEDGER_KEPT or len({entry.fingerprint for entry in own}) > 1:
-        return ""
-    without = "progress past step 0" if spec.training is not None else f"running for {PROVEN_SECONDS} s once"
-    return f"{LEDGER_KEPT} times without {without}"

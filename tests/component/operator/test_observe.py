@@ -59,6 +59,7 @@ class Sources:
             obstacles=self.obstacles,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
+            max_correlated_backoff_seconds=120,
             hub="wss://hub:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,
@@ -320,21 +321,26 @@ class TestUnreadable:
         assert "status.attempt" in (await sources.seen()).unreadable
 
 
-async def test_jobs_that_failed_of_late_are_told_to_all() -> None:
-    """By what their status says: of one that waits for the site, nothing is in the ledger yet."""
+async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
     sources = Sources()
     failed = {"at": "2026-11-29T23:59:30Z", "reason": "RankKilled", "fingerprint": "k", "counted": True, "step": 1}
-    running = {"state": "Running", "attempt": 1}
+    running = {"state": "Running", "attempt": 1, "highestStep": 1}
+    backoff = {"since": "2026-11-29T23:59:30Z", "until": "2026-11-30T00:01:00Z", "why": "x"}
     for number, told in enumerate(
         (
             running,
             running | {"ledger": [failed]},
             running | {"ledger": [failed | {"at": "2026-11-29T23:58:30Z"}]},
             running | {"ledger": [failed | {"counted": False}]},
-            running | {"pause": {"until": "2026-11-30T00:01:00Z", "why": "x"}},
-            running | {"pause": {"until": "2026-11-30T00:01:00Z", "why": "its own", "again": True}},
+            running | {"ledger": [failed], "highestStep": 0},
+            running | {"pause": backoff},
+            running | {"pause": backoff | {"since": "2026-11-29T23:58:30Z"}},
             {"state": "Failed", "attempt": 1, "ledger": [failed]},
         )
     ):
         sources.jobs.accept(job_body(f"other-{number}", 5, f"other-{number}", status=told))
-    assert (await sources.seen()).world.fleet == Fleet(jobs=6, failing=2)
+        foreign = job_body(f"foreign-{number}", 5, f"foreign-{number}", status=told)
+        foreign["metadata"]["namespace"] = "other-team"
+        sources.jobs.accept(foreign)
+    world = (await sources.seen()).world
+    assert (world.fleet, world.max_correlated_backoff_seconds) == (Fleet(jobs=7, failing=2), 120)

@@ -25,10 +25,12 @@ def test_everything_can_be_said() -> None:
             "CIUIC_ALERT_RECEIVERS": '[{"name":"oncall","type":"slack"}]',
             "CIUIC_ALERTS_FOLDER": "/y",
             "CIUIC_CHAOS_ALLOWED": "true",
+            "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS": "0",
         }
     )
     assert [receiver.name for receiver in chosen.receivers] == ["oncall"] and chosen.alerts_folder == "/y"
     assert chosen.chaos_allowed
+    assert chosen.max_correlated_backoff_seconds == 0
     assert chosen.release == "ml/ds" and chosen.hub_ca_secret == "ds-hub-ca"
     assert chosen.hub_url == "wss://ds.ml.svc:9443/v1/agent"
     assert (chosen.metrics_port, chosen.lease_seconds, chosen.log_level) == (9090, 15.0, "DEBUG")
@@ -41,6 +43,7 @@ def test_everything_can_be_said() -> None:
     [
         ("CIUIC_HUB_PORT", "no"),
         ("CIUIC_CHAOS_ALLOWED", "yes"),
+        ("CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "-1"),
         ("CIUIC_HUB_PORT", "0"),
         ("CIUIC_METRICS_PORT", "70000"),
         ("CIUIC_LEASE_SECONDS", "1"),

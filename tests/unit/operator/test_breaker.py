@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from builders import NOW, PODS, AgentFailure, JobStatus, State, committed, ended, job, pod, status, trains, world
-from ciuic_api.jobstatus import LedgerEntry, Pause
+from ciuic_api.jobstatus import CorrelatedFailure, LedgerEntry
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.model import Fleet, Node, Plan, World
-from ciuic_operator.planner.breaker import LONGEST_PAUSE_SECONDS, PAUSE_SECONDS
+from ciuic_operator.planner.breaker import PAUSE_SECONDS, count_failing_jobs
 from unit.operator.situations import KILLED, ONE_DEAD
 
 LATER = 1800.0
@@ -21,7 +21,7 @@ FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_secon
 
 FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counted": False, "site": True, "step": 0}
 """A failure that was the site's, in the ledger."""
-TRIED = status(ledger=(LedgerEntry.model_validate(FREE | {"reason": "RankKilled"}),))
+TRIED = status(highest_step=1, ledger=(LedgerEntry.model_validate(FREE | {"reason": "RankKilled"}),))
 """It failed a minute ago, and was restarted at once."""
 
 
@@ -34,7 +34,7 @@ def look(now: JobStatus, seconds: float = 0.0, fleet: Fleet = STORM, **fields: A
 def test_it_waits_and_goes_on_by_itself() -> None:
     held = look(TRIED)
     assert (held.reason, held.status.state, held.status.attempt) == (Reason.SITE_FAULT, State.RESTARTING, 1)
-    assert "5 of 9 jobs have failed of late" in held.message and "SIGKILL" in held.message
+    assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
     assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.ledger == TRIED.ledger
     again = look(held.status, 5, fleet=Fleet())
     assert again.reason is Reason.SITE_FAULT and again.status.pause == held.status.pause, "a calm moment ends no pause"
@@ -56,47 +56,67 @@ def test_a_clock_that_is_put_back_makes_no_pause_longer() -> None:
     assert held.reason is Reason.SITE_FAULT and look(held.status, fleet=Fleet()).status.attempt == 2
 
 
-def test_each_pause_is_twice_as_long() -> None:
-    now, seconds, pauses = TRIED, 0.0, []
-    for _ in range(6):
-        held = look(now, seconds)
-        pauses.append(held.recheck_after)
-        seconds += held.recheck_after
-        now = look(held.status, seconds).status.model_copy(
-            update={"released": True, "attempt": 1, "state": State.RUNNING}
+def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
+    """Repeat the failure until the job fails. Return the correlated backoffs in seconds and the last plan."""
+    backoffs = []
+    for _ in range(40):
+        plan = planner.plan(seen)
+        if plan.status.state is State.FAILED:
+            return backoffs, plan
+        if plan.reason is Reason.SITE_FAULT:
+            backoffs.append(plan.recheck_after)
+        running = plan.status.model_copy(update={"released": True, "attempt": 1, "state": State.RUNNING})
+        seen = replace(
+            seen, job=replace(seen.job, status=running), now=seen.now + timedelta(seconds=plan.recheck_after)
         )
-    assert pauses == [60, 120, 240, 480, LONGEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS]
-    assert now.state is State.RUNNING and now.budget is None, "six equal failures, and no crash loop"
+    raise AssertionError("the crash loop never ended")
 
 
 @pytest.mark.parametrize(
-    ("reason", "fields", "ends"),
-    [
-        ("RankKilled", {}, True),
-        ("RankKilled", {"last_committed": committed(10)}, False),
-        ("NodeLost", {}, False),
-    ],
-    ids=["it has nothing to lose", "it has a checkpoint", "pods were lost"],
+    ("limit_seconds", "expected"),
+    [(3600, [60, 120, 240, 480, 900, 900, 840]), (200, [60, 80]), (0, [])],
 )
-def test_a_job_that_never_ran_ends_after_eight_equal_failures(reason: str, fields: dict[str, Any], ends: bool) -> None:
-    """Jobs that are wrong by themselves and were started together fail together, for ever."""
-    before = tuple(LedgerEntry.model_validate(FREE | {"reason": reason}) for _ in range(7))
-    pause = Pause(until="2026-11-30T12:00:00Z", why="5 of 9 jobs have failed of late", free=True)
-    dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
-    plan = planner.plan(world(job(status(ledger=before, pause=pause, **fields)), PODS, dead, fleet=STORM))
-    assert (plan.reason is Reason.CRASH_LOOP) == ends
-    assert not ends or "8 times without progress past step 0" in plan.message
+@pytest.mark.parametrize("spec", [{}, {"command": ("python", "train.py")}], ids=["trainer", "script"])
+def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
+    limit_seconds: int, expected: list[int], spec: dict[str, Any]
+) -> None:
+    seen = world(job(status(), **spec), PODS, ONE_DEAD, fleet=STORM, max_correlated_backoff_seconds=limit_seconds)
+    backoffs, last = fail_repeatedly(seen)
+    assert (backoffs, last.reason) == (expected, Reason.CRASH_LOOP)
 
 
-@pytest.mark.parametrize(("proven", "ends"), [(False, True), (True, False)])
-def test_a_script_that_never_ran_for_long_ends_likewise(proven: bool, ends: bool) -> None:
-    before = tuple(LedgerEntry.model_validate(FREE | {"reason": "RankKilled"}) for _ in range(7))
-    pause = Pause(until="2026-11-30T12:00:00Z", why="5 of 9 jobs have failed of late", free=True)
+@pytest.mark.parametrize(
+    ("fields", "backs_off"), [({}, False), ({"last_committed": committed(10)}, True), ({"proven": True}, True)]
+)
+def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
     dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
-    script = job(status(ledger=before, pause=pause, proven=proven), command=("python", "broken.py"))
-    plan = planner.plan(world(script, PODS, dead, fleet=STORM))
-    assert (plan.reason is Reason.CRASH_LOOP) == ends
-    assert not ends or "8 times without running for 600 s once: rank 1" in plan.message
+    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, fleet=STORM))
+    assert (bool(backoffs), last.reason) == (backs_off, Reason.CRASH_LOOP)
+
+
+def after_backoff(backoff_seconds: int, step: int) -> JobStatus:
+    record = CorrelatedFailure(backoff_seconds=backoff_seconds, last_restart_time="2026-11-30T12:00:00Z", step=step)
+    return status(correlated_failure=record)
+
+
+@pytest.mark.parametrize(("seconds", "step", "counted"), [(60, 0, True), (90_000, 1000, True), (90_000, 0, False)])
+def test_the_total_resets_only_after_a_window_and_progress(seconds: int, step: int, counted: bool) -> None:
+    assert look(after_backoff(1800, step), seconds).status.ledger[-1].counted == counted
+
+
+@pytest.mark.parametrize(("seconds", "step", "counted"), [(300, 1000, False), (300, 0, True), (700, 1000, True)])
+def test_a_quick_recurrence_without_progress_is_still_correlated(seconds: int, step: int, counted: bool) -> None:
+    assert look(after_backoff(60, step), seconds, fleet=Fleet()).status.ledger[-1].counted == counted
+
+
+def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
+    def count(of: JobStatus, seconds: int) -> int:
+        return count_failing_jobs([job(of)], NOW + timedelta(seconds=seconds))[job().namespace].failing
+
+    waiting = look(TRIED).status
+    dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
+    restarted = planner.plan(replace(world(job(waiting), PODS, dead), now=NOW + timedelta(seconds=60))).status
+    assert (count(waiting, 1), count(waiting, 61), count(restarted, 61)) == (1, 0, 0)
 
 
 @pytest.mark.parametrize(
