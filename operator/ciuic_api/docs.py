@@ -120,7 +120,7 @@ def _metadata() -> str:
             (
                 f"`{ANNOTATION_TAKE_OVER}`",
                 "annotation",
-                "UID of a dead owner in another cluster whose run this job may continue.",
+                "UID of a deleted job in another namespace or cluster whose run this job may take over.",
             ),
             (
                 f"`{ANNOTATION_RESTART}`",

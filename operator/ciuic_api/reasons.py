@@ -83,7 +83,8 @@ class Reason(enum.StrEnum):
     RUN_OWNED = "RunOwned", "Another living job trains the same run; choose another checkpoint.run."
     RUN_OWNED_ELSEWHERE = (
         "RunOwnedElsewhere",
-        "The run's owner lives in another cluster; when it is dead, name its UID in the annotation ciuic.io/take-over-run.",
+        "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set the"
+        " annotation ciuic.io/take-over-run to its UID.",
     )
     RUN_HAS_CHECKPOINTS = (
         "RunHasCheckpoints",

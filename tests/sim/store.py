@@ -62,7 +62,7 @@ class Store:
 
     def hold_an_earlier_job(self, steps: Sequence[int], nodes: int) -> None:
         """Attempt 1 of a job object that is gone wrote these."""
-        self.owner = Owner(uid="earlier", cluster="cluster-1", attempt=1)
+        self.owner = Owner(uid="earlier", namespace="team", cluster="cluster-1", attempt=1)
         self.attempts[1] = Attempt(attempt=1)
         for step in steps:
             checkpoint = CheckpointId(step, 1)

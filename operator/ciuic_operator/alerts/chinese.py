@@ -100,7 +100,7 @@ CHINESE = Words(
         Reason.WAITING_FOR_CHECKPOINT: "有 Pod 一分钟以上未能取得检查点中自己的部分，训练尚未开始；详情中写明原因",
         Reason.STORE_REFUSED: "检查点存储拒绝访问：凭证、桶或条件写入",
         Reason.RUN_OWNED: "另一个任务正在训练同一个 run，请更换 checkpoint.run",
-        Reason.RUN_OWNED_ELSEWHERE: "run 属于另一个集群；确认其已停止后，把它的 UID 写入注解 ciuic.io/take-over-run",
+        Reason.RUN_OWNED_ELSEWHERE: "run 属于其他命名空间或集群；确认其已停止后，把它的 UID 写入注解 ciuic.io/take-over-run",
         Reason.RUN_HAS_CHECKPOINTS: "resume 为 Never，而 run 已有检查点，请更换 checkpoint.run",
         Reason.CONTRACT_DIFFERS: "run 的检查点属于不同的模型、数据或种子，请更换 checkpoint.run",
         Reason.MEMORY_TIER_TOO_SMALL: "内存层放不下分片，请调大 checkpoint.memory.sizeLimit",

@@ -112,9 +112,14 @@ def _token(world: World, attempt: int) -> str:
 
 
 def takeable(world: World, owner: Owner | None) -> str:
-    """UID of a dead owner whose run this job may take; empty when there is none, or it lives, or nobody knows."""
-    if owner is None or owner.uid == world.job.uid:
+    """Return the UID of the run's owner if this job may take the run over, or an empty string."""
+    if owner is None or owner.uid == world.job.uid or lacks_takeover_annotation(world, owner):
         return ""
-    if owner.cluster == world.cluster:
-        return owner.uid if world.owner_alive is False else ""
-    return owner.uid if world.job.take_over == owner.uid else ""
+    # Whether a job in another cluster still exists cannot be checked, so the annotation alone decides.
+    return owner.uid if owner.cluster != world.cluster or world.owner_alive is False else ""
+
+
+def lacks_takeover_annotation(world: World, owner: Owner) -> bool:
+    """Return whether the owner is in another namespace or cluster and this job's annotation does not name it."""
+    is_foreign = (owner.cluster, owner.namespace) != (world.cluster, world.job.namespace)
+    return is_foreign and world.job.take_over != owner.uid

@@ -10,7 +10,7 @@ from ciuic_api.reasons import Reason
 from ..model import DeletePod, Plan, World
 from ..status import changed, with_link
 from .checking import unfit
-from .directives import takeable
+from .directives import lacks_takeover_annotation, takeable
 from .plans import fail, say, starting_state, waits
 from .restore import as_skipped, choose, known_attempts
 
@@ -54,10 +54,12 @@ def _owned_by_other(world: World, run: RunState) -> Plan | None:
     owner = run.owner
     if owner is None or owner.uid == world.job.uid or takeable(world, owner):
         return None
-    if owner.cluster != world.cluster:
+    if lacks_takeover_annotation(world, owner):
+        scope = "namespace" if owner.cluster == world.cluster else "cluster"
         message = (
-            f"the run belongs to job {owner.namespace}/{owner.name} ({owner.uid}) of another cluster; when it is dead,"
-            f" annotate this job with ciuic.io/take-over-run: {owner.uid}, else choose another checkpoint.run"
+            f"the run belongs to job {owner.namespace}/{owner.name} in another {scope}; choose another checkpoint.run."
+            f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
+            " This job's checkpoint.keep then applies to the existing checkpoints"
         )
         return waits(world, Reason.RUN_OWNED_ELSEWHERE, message)
     if world.owner_alive is None:

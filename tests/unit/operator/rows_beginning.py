@@ -184,7 +184,7 @@ ROWS: tuple[Row, ...] = (
                         0,
                         attempts=(Attempt(attempt=1), Attempt(attempt=3, parent=1, restored=checkpoint(8))),
                         manifests=(checkpoint(8),),
-                        owner=Owner(uid="dead", cluster="cluster-1", attempt=5),
+                        owner=Owner(uid="dead", namespace="team", cluster="cluster-1", attempt=5),
                     ),
                 ),
                 1: quiet(1, 0),
@@ -231,7 +231,10 @@ ROWS: tuple[Row, ...] = (
         world(
             job(FIRST),
             PODS,
-            {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1"))), 1: quiet(1, 0)},
+            {
+                0: quiet(0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team"))),
+                1: quiet(1, 0),
+            },
         ),
         Reason.CHOOSING_RESTORE,
         lambda p: p.status.attempt == 0,

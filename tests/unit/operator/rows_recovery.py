@@ -387,7 +387,7 @@ ROWS: tuple[Row, ...] = (
         world(
             job(restarting()),
             PODS,
-            in_two(run=run_state(2, owner=Owner(uid="thief", cluster="cluster-1"))),
+            in_two(run=run_state(2, owner=Owner(uid="thief", namespace="team", cluster="cluster-1"))),
             owner_alive=True,
         ),
         Reason.RUN_OWNED,

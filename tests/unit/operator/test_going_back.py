@@ -62,7 +62,7 @@ def starts(status: JobStatus, held: tuple[CheckpointId, ...], **run: Any) -> Pla
 def test_a_job_that_is_applied_anew_goes_back_too(kept: tuple[int, ...], step: int) -> None:
     """Its predecessor had committed nothing since."""
     run: dict[str, Any] = {
-        "owner": Owner(uid="old", cluster=CLUSTER, attempt=2),
+        "owner": Owner(uid="old", namespace="team", cluster=CLUSTER, attempt=2),
         "attempts": (Attempt(attempt=1), WENT_BACK),
         "manifests": tuple(checkpoint(one) for one in kept),
     }
