@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from ciuic_api.reasons import Reason
 
+from .backoff import backoff_seconds
 from .errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 from .events import Events
 from .execute import Execute
@@ -236,8 +237,7 @@ class Reconciler:
 
     @staticmethod
     def _backoff(loop: _Loop) -> float:
-        low, high = BACKOFF_SECONDS
-        return float(min(high, low * 2.0 ** min(loop.failures - 1, 10)))
+        return backoff_seconds(loop.failures, *BACKOFF_SECONDS)
 
     def _name(self, uid: str) -> str:
         parsed = self._jobs.get(uid)

@@ -15,6 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
+from .backoff import backoff_seconds
 from .errors import Gone, KubeError, Silent, Unavailable
 from .kube import Page
 
@@ -201,9 +202,8 @@ class Watch(Generic[R]):
                 await asyncio.sleep(self._pause(error))
 
     def _pause(self, error: Exception) -> float:
-        low, high = self._backoff_seconds
         after = error.retry_after if isinstance(error, Unavailable) else 0.0
-        return max(after, random.uniform(low / 2, 1.0) * min(high, low * 2.0 ** min(self._failures - 1, 10)))
+        return max(after, random.uniform(0.5, 1.0) * backoff_seconds(self._failures, *self._backoff_seconds))
 
     async def _list(self, after_silence: bool) -> str:
         records: list[R] = []

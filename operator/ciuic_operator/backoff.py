@@ -1,0 +1,10 @@
+"""Exponential backoff for retries."""
+
+MAX_DOUBLINGS = 32
+"""Limits the exponent so that a long series of failures cannot overflow a float."""
+
+
+def backoff_seconds(failures: int, initial_seconds: float, max_seconds: float) -> float:
+    """Return the delay after `failures` consecutive failures. It doubles with each failure after the first."""
+    doublings = min(max(failures - 1, 0), MAX_DOUBLINGS)
+    return min(max_seconds, initial_seconds * 2.0**doublings)
