@@ -8,8 +8,9 @@ import asyncio
 import logging
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Literal, Protocol
 
 from ciuic_api.jobstatus import TERMINAL, JobStatus, State
@@ -18,6 +19,7 @@ from ciuic_api.protocol import Directive
 
 from .errors import AlreadyExists, Conflict, Forbidden, Invalid, KubeError, Late, NotFound, Unavailable
 from .events import Events
+from .flow_control import FairSemaphore
 from .jobs import Jobs
 from .kube import JsonObject
 from .metrics import Metrics
@@ -76,6 +78,16 @@ class Calls(Protocol):
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
 
 
+@dataclass
+class _CreationBatch:
+    """The pods that one reconcile pass still has to create, and the outcome so far."""
+
+    pending: deque[CreatePod]
+    deadline: float
+    refused: bool = False
+    errors: list[KubeError] = field(default_factory=list)
+
+
 class Execute:
     def __init__(
         self,
@@ -107,7 +119,7 @@ class Execute:
         self._exit_hook = exit_hook
         self._end_process = end_process
         self._clock = clock
-        self._creating = asyncio.Semaphore(CREATED_AT_ONCE)
+        self._creating = FairSemaphore(CREATED_AT_ONCE)
         self._running: set[str] = set()
         """UIDs of jobs that make progress, as far as is known."""
         self._written_at: dict[str, float] = {}
@@ -185,10 +197,14 @@ class Execute:
     # ---- act
 
     async def _act(self, job: Job, actions: tuple[Action, ...]) -> list[KubeError]:
-        """All at once; what failed is told, the rest is done."""
-        until = self._clock() + CREATING_SECONDS
-        results = await asyncio.gather(*(self._one(job, action, until) for action in actions), return_exceptions=True)
-        errors: list[KubeError] = []
+        """Run the actions concurrently and return the API errors of those that failed."""
+        creations = deque(action for action in actions if isinstance(action, CreatePod))
+        batch = _CreationBatch(creations, deadline=self._clock() + CREATING_SECONDS)
+        # Each worker queues one pod at a time, so the jobs of one namespace also take turns.
+        workers = [self._create_pods(job, batch) for _ in range(min(len(creations), CREATED_AT_ONCE))]
+        others = [self._run_action(job, action) for action in actions if not isinstance(action, CreatePod)]
+        results = await asyncio.gather(*workers, *others, return_exceptions=True)
+        errors = batch.errors
         for result in results:
             if isinstance(result, KubeError):
                 errors.append(result)
@@ -196,12 +212,8 @@ class Execute:
                 raise result
         return errors
 
-    async def _one(self, job: Job, action: Action, until: float) -> None:
+    async def _run_action(self, job: Job, action: GiveSlot | DeletePod | EmitEvent | DeleteJob) -> None:
         match action:
-            case CreatePod():
-                async with self._creating:
-                    if self._clock() < until:
-                        await self._create_pod(job, action)
             case GiveSlot():
                 await self._give_slot(job, action)
             case DeletePod():
@@ -211,14 +223,31 @@ class Execute:
             case DeleteJob():
                 await self._delete_job(job)
 
-    async def _create_pod(self, job: Job, action: CreatePod) -> None:
+    async def _create_pods(self, job: Job, batch: _CreationBatch) -> None:
+        """Create pods one by one until none is left, one is refused or the deadline passes."""
+        while batch.pending and not batch.refused:
+            action = batch.pending.popleft()
+            async with self._creating.acquire(job.namespace):
+                if batch.refused or self._clock() >= batch.deadline:
+                    return
+                try:
+                    await self._create_pod(job, action, batch)
+                except KubeError as error:
+                    batch.errors.append(error)
+
+    def _record_refusal(self, job: Job, batch: _CreationBatch, message: str) -> None:
+        """Stop the batch: its pods share one template and one quota, so the rest would be refused too."""
+        batch.refused = True
+        self._obstacles.refuse(job.uid, message)
+
+    async def _create_pod(self, job: Job, action: CreatePod, batch: _CreationBatch) -> None:
         name = pod_name(job.name, action.slot, action.incarnation)
         try:
             body = self._render(job, action.slot, action.incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             why = error if isinstance(error, ValueError) else repr(error)
             words = f"spec.podTemplate can not be used ({why}); correct it while the job is suspended"
-            self._obstacles.refuse(job.uid, words)
+            self._record_refusal(job, batch, words)
             raise Invalid(f"pods can not be made: {words}", words) from error
         try:
             record = await self._kube.create_pod(job.namespace, body, patient=action.slot != SPARE)
@@ -234,13 +263,14 @@ class Execute:
             if isinstance(error, Late):
                 words = "the API server takes too long to admit them; look for a slow admission webhook"
             if action.slot == SPARE:
-                self._obstacles.refuse(job.uid, words or str(error))
+                self._record_refusal(job, batch, words or str(error))
                 return  # nobody waits for it: the job is looked after as ever, without a pause
             if words:
-                self._obstacles.refuse(job.uid, words)
+                self._record_refusal(job, batch, words)
                 raise type(error)(f"pods are refused: {words}", words) from error
             raise
-        self._obstacles.refuse(job.uid, "")
+        if not batch.refused:
+            self._obstacles.refuse(job.uid, "")
         # The next decision must see it, or the slot would get another pod.
         self._pods.learn(record)
 

@@ -4,7 +4,6 @@ The client's models are left aside: decoding one pod with them costs a milliseco
 that are newer than they are. What is used of the client is configuration, authentication and the connection pool.
 """
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import nullcontext
 from typing import Any
@@ -28,6 +27,7 @@ from .errors import (
     Silent,
     Unavailable,
 )
+from .flow_control import FairSemaphore
 
 CONNECT_SECONDS = 5.0
 CALL_SECONDS = 10.0
@@ -50,7 +50,7 @@ _decode_status = msgspec.json.Decoder(_Status).decode
 class Transport:
     def __init__(self, client: ApiClient) -> None:
         self._client = client
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._turns = FairSemaphore(AT_ONCE)
 
     @classmethod
     async def connect(cls, kubeconfig: str | None) -> "Transport":
@@ -90,7 +90,7 @@ class Transport:
     ) -> bytes:
         """`seconds` begin when the call does. One that does not wait for its turn is never behind those of a thousand jobs.
         `allow` is asked when the turn has come, and may raise."""
-        async with self._turns if waits else nullcontext():
+        async with self._turns.acquire(_parse_namespace(path)) if waits else nullcontext():
             allow()
             return await self._call(method, path, query, body, content_type, accept, seconds)
 
@@ -154,6 +154,11 @@ class Transport:
         sent = await self._client.call_api(method, url, headers, body, _request_timeout=timeout)
         response: aiohttp.ClientResponse = sent.response
         return response
+
+
+def _parse_namespace(path: str) -> str:
+    """Return the namespace in an API path, or an empty string for a cluster-scoped path."""
+    return path.partition("/namespaces/")[2].partition("/")[0]
 
 
 def _unreachable(method: str, path: str, error: Exception) -> Unavailable:

@@ -102,12 +102,14 @@ def missing_pods(world: World) -> Plan | None:
         if waited_seconds(world) >= UNREACHABLE_SECONDS and not _is_node_blamed(world):
             return _elsewhere(world, pod, Reason.POD_FAILED, message)
         return waits(world, Reason.POD_FAILED, f"{message}; it is tried again")
+    # After a refusal, one pod tests whether the API server accepts pods again.
+    to_create = missing[:1] if world.refused else missing
     first = status.next_incarnation
-    actions: list[Action] = [CreatePod(slot=slot, incarnation=first + index) for index, slot in enumerate(missing)]
+    actions: list[Action] = [CreatePod(slot=slot, incarnation=first + index) for index, slot in enumerate(to_create)]
     actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has ended") for pod in outdated(world)]
     status = changed(
         status,
-        next_incarnation=first + len(missing),
+        next_incarnation=first + len(to_create),
         pod_template_hash=status.pod_template_hash or pod_template_hash(job),
     )
     many = f"pods of slots {_listed(missing)}" if len(missing) > 1 else f"the pod of slot {missing[0]}"

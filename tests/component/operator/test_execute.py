@@ -11,10 +11,10 @@ from ciuic_api.jobstatus import JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.names import SPARE
 from ciuic_api.protocol import AgentState, Report
 from ciuic_api.reasons import Reason
-from ciuic_operator import events
+from ciuic_operator import events, planner
 from ciuic_operator.errors import AlreadyExists, Conflict, Forbidden, Invalid, KubeError, Late, NotFound, Unavailable
 from ciuic_operator.execute import CREATED_AT_ONCE, CREATING_SECONDS, PROGRESS_SECONDS, TRANSITION_SECONDS
-from ciuic_operator.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot
+from ciuic_operator.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Plan
 from ciuic_operator.objects import PodRecord, pod_record
 from ciuic_operator.settings import ExitHook
 from component_bodies import job_body, pod_body
@@ -403,3 +403,35 @@ async def test_a_spare_that_is_refused_holds_nothing_up(error: KubeError) -> Non
     cluster = Cluster(failing={"create_pod": error})
     await cluster.carry_out(plan(CreatePod(slot=SPARE, incarnation=3), next_incarnation=4))
     assert cluster.obstacles.refused("u") == "exceeded quota"
+
+
+def creation_plan(count: int, first: int = 0) -> Plan:
+    return plan(*(CreatePod(slot=slot, incarnation=first + slot) for slot in range(count)))
+
+
+async def test_creation_stops_at_the_first_refusal() -> None:
+    cluster = Cluster(failing={"create tiny-0-0": Forbidden("POST /x: 403", "exceeded quota")})
+    with pytest.raises(Forbidden):
+        await cluster.carry_out(creation_plan(4096))
+    assert len(cluster.pods) == CREATED_AT_ONCE - 1, "only the requests in flight complete"
+    assert cluster.obstacles.refused("u") == "exceeded quota"
+
+
+def test_only_one_pod_is_tried_after_a_refusal() -> None:
+    world = replace(Cluster(body=job_body(nodes=4096)).world, refused="exceeded quota")
+    decided = planner.plan(world)
+    assert [one for one in decided.actions if isinstance(one, CreatePod)] == [CreatePod(slot=0, incarnation=0)]
+    assert decided.status.next_incarnation == 1
+
+
+@pytest.mark.parametrize(("namespace", "large_jobs"), [("team", 1), ("other", 8)])
+async def test_small_job_does_not_wait_for_large_jobs(namespace: str, large_jobs: int) -> None:
+    cluster = Cluster()
+    execute, world = cluster.execute(), cluster.world
+    large = replace(world, job=replace(world.job, name="large", namespace=namespace))
+    await asyncio.gather(
+        *(execute(large, cluster.version, creation_plan(300, first=300 * index)) for index in range(large_jobs)),
+        execute(world, cluster.version, creation_plan(1)),
+    )
+    created = [call for call in cluster.done if call.startswith("create")]
+    assert created.index("create tiny-0-0") <= 2 * CREATED_AT_ONCE

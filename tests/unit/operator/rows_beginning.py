@@ -46,10 +46,10 @@ ROWS: tuple[Row, ...] = (
         every(creates(0, 1), lambda p: p.status.next_incarnation == 2 and p.urgent),
     ),
     Row(
-        "a quota that refuses the pods is said, and they are tried again",
+        "a quota refusal is reported, and one pod is retried",
         world(job(), refused="pods is forbidden: exceeded quota: pods"),
         Reason.POD_CONFIG_ERROR,
-        every(creates(0, 1), says("exceeded quota"), lambda p: p.urgent),
+        every(creates(0), says("exceeded quota"), lambda p: p.urgent),
     ),
     Row(
         "pods of a deleted namesake end first",
