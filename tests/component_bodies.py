@@ -1,5 +1,7 @@
 """Bodies of jobs and pods as the API server holds them, for component tests."""
 
+import base64
+import json
 from typing import Any
 
 from ciuic_api.names import slot_label
@@ -51,3 +53,9 @@ def pod_body(
         },
         **parts,
     }
+
+
+def pod_token(pod_uid: str, signature: str = "valid") -> str:
+    """Return a string in the format of a service account token that is bound to a pod."""
+    payload = json.dumps({"kubernetes.io": {"pod": {"uid": pod_uid}}}).encode()
+    return f"header.{base64.urlsafe_b64encode(payload).decode().rstrip('=')}.{signature}"

@@ -30,12 +30,13 @@ from ciuic_api import protocol
 from ciuic_api.jobstatus import JobStatus
 from ciuic_operator import certificates, planner
 from ciuic_operator.__main__ import collect_rarely
-from ciuic_operator.gate import POD_NAME, POD_UID, Extra, Gate
+from ciuic_operator.gate import POD_UID, Extra, Gate
 from ciuic_operator.hub import Hub
 from ciuic_operator.model import World
-from ciuic_operator.objects import PodRecord
+from ciuic_operator.objects import POD_INDEXES, PodRecord
 from ciuic_operator.watches import Store
 from ciuic_trainer.agent.hub_client import UNANSWERED_SECONDS, pause_seconds
+from component_bodies import pod_token
 
 T = TypeVar("T")
 PODS = 10
@@ -90,7 +91,7 @@ class PretendedAgent(asyncio.Protocol):
             "Connection": "Upgrade",
             "Sec-WebSocket-Version": "13",
             "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
-            "Authorization": f"Bearer {pod}",
+            "Authorization": f"Bearer {pod_token(pod, signature=pod)}",
             protocol.HEADER_NAMESPACE: "team",
             protocol.HEADER_JOB: job,
             protocol.HEADER_JOB_UID: job,
@@ -174,18 +175,17 @@ class Operator:
     def __init__(self, agents: int) -> None:
         names = [name_of(number) for number in range(agents)]
         self.statuses: dict[str, JobStatus] = {job: builders.status() for job, _ in names}
-        self.pods: Store[PodRecord] = Store(
-            {"slot": lambda record: (record.owner, record.pod.slot), "owner": lambda record: record.owner},
-            lambda before, after: None,
-        )
+        self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
+        template = builders.job(builders.status(next_incarnation=PODS), nodes=PODS)
+        jobs = {job: replace(template, namespace="team", uid=job, name=job) for job in self.statuses}
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
             self.pods.learn(PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod))
         gate = Gate(
             review=self.review,
-            find=self.pods.get,
-            siblings=lambda owner, slot: self.pods.by("slot", (owner, slot)),
-            read=self.read,
+            find_pod=self.pods.get,
+            find_job=jobs.get,
+            slot_pods=lambda job, slot: self.pods.by("slot", (job.namespace, job.name, slot)),
         )
         self.woken: asyncio.Queue[str] = asyncio.Queue()
         self.hub = Hub(
@@ -197,13 +197,11 @@ class Operator:
         )
 
     async def review(self, token: str, audience: str) -> Extra:
-        return {POD_UID: (token,), POD_NAME: (token,)}
-
-    async def read(self, namespace: str, name: str) -> PodRecord:
-        raise NotImplementedError("every pod is in the watch")
+        # Simulated agents put their pod UID in place of the signature.
+        return {POD_UID: (token.rpartition(".")[2],)}
 
     def look(self, job: str) -> None:
-        pods = tuple(record.pod for record in self.pods.by("owner", job))
+        pods = tuple(record.pod for record in self.pods.by("job", ("team", job)))
         of = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
         plan = planner.plan(World(now=datetime.now(UTC), job=of, pods=pods, agents=self.hub.agents(job)))
         self.statuses[job] = plan.status

@@ -4,7 +4,7 @@ import functools
 import hashlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from . import planner
@@ -21,7 +21,7 @@ from .kube import NODES, PODS, Kube
 from .manifests import Platform, rank_pod
 from .metrics import Metrics
 from .model import Job, PodBody
-from .objects import NodeRecord, PodRecord, node_record, pod_record
+from .objects import POD_INDEXES, NodeRecord, PodRecord, node_record, pod_record
 from .observe import Observe
 from .obstacles import Obstacles
 from .probes import SILENT_SECONDS, Check, progress
@@ -50,23 +50,25 @@ def assemble(
     """The parts call one another in circles: what is named below its use here exists before the first call."""
 
     def pod_changed(before: PodRecord | None, after: PodRecord | None) -> None:
-        record = after or before
-        assert record is not None
-        if after is None:
-            hub.forget_pod(record.owner, record.uid)
-        if before is None or after is None or before.pod != after.pod:
-            reconciler.wake(record.owner)
-            namesake = jobs.named(record.namespace, record.job)
-            if namesake is not None and namesake != record.owner:
-                # A job of the same name may wait for this pod to go.
-                reconciler.wake(namesake)
+        if before is not None and (after is None or after.owner != before.owner):
+            hub.forget_pod(before.owner, before.uid)
+        if before is not None and after is not None and replace(before, version=after.version) == after:
+            return
+        for record in (before, after):
+            if record is not None:
+                wake_job_of(record)
+
+    def wake_job_of(pod: PodRecord) -> None:
+        # The lookup is by name because a job also waits for the pods of a deleted job that had the same name.
+        if (uid := jobs.named(pod.namespace, pod.job)) is not None:
+            reconciler.wake(uid)
 
     def node_changed(before: NodeRecord | None, after: NodeRecord | None) -> None:
         record = after or before
         assert record is not None
         if before is None or after is None or before.node != after.node:
             for pod in pods.by("node", record.node.name):
-                reconciler.wake(pod.owner)
+                wake_job_of(pod)
 
     def forget(job_uid: str) -> None:
         hub.forget_job(job_uid)
@@ -85,21 +87,13 @@ def assemble(
     )
     jobs = Jobs()
     obstacles = Obstacles(time.monotonic)
-    pods: Store[PodRecord] = Store(
-        {
-            "owner": lambda record: record.owner,
-            "slot": lambda record: (record.owner, record.pod.slot),
-            "job": lambda record: (record.namespace, record.job),
-            "node": lambda record: record.pod.node,
-        },
-        pod_changed,
-    )
+    pods: Store[PodRecord] = Store(POD_INDEXES, pod_changed)
     nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
     gate = Gate(
         review=kube.review_token,
-        find=pods.get,
-        siblings=lambda owner, slot: pods.by("slot", (owner, slot)),
-        read=kube.get_pod,
+        find_pod=pods.get,
+        find_job=jobs.find_job,
+        slot_pods=lambda job, slot: pods.by("slot", (job.namespace, job.name, slot)),
     )
     hub = Hub(
         admit=gate.admit,

@@ -1,28 +1,41 @@
-"""Who may speak for a rank pod. Asked by the hub for every connection and, cheaply, for every message.
+"""Authentication and authorization of agents.
 
-Two things must hold: the token was issued for this very job object (its audience names namespace, name and UID), and
-the pod it is bound to is a current one of that job. A token alone is not enough: a review says yes for a moment after
-its pod was deleted by force, and for all the time that a replaced pod takes to end.
+An agent needs a service account token that was issued for its job and is bound to its pod. The token alone is not
+enough, because any pod can request any audience and the token of a replaced pod stays valid while the pod terminates.
+The pod must also belong to the job and be the newest in its slot.
 """
 
-import asyncio
+import base64
 import hashlib
 import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
+from typing import TypeVar
+
+import msgspec
 
 from ciuic_api.names import NO_SLOT, SPARE, token_audience
 
-from .errors import KubeError, NotFound, OperatorError
+from .errors import KubeError, OperatorError
+from .flow_control import FairSemaphore, TokenBucket
+from .model import Job
 from .objects import PodRecord
 
 POD_UID = "authentication.kubernetes.io/pod-uid"
-POD_NAME = "authentication.kubernetes.io/pod-name"
 REVIEW_SECONDS = 30.0
-REVIEWS_KEPT = 20_000
-REVIEWS_AT_ONCE = 16
-"""Whoever reaches the port can cause reviews; they must not crowd out the operator's other calls."""
+"""How long a successful TokenReview is cached."""
+MAX_CACHE_ENTRIES = 20_000
+MAX_CONCURRENT_REVIEWS = 16
+FAILURES_PER_SECOND = 1.0
+FAILURE_BURST = 20
+"""Failed reviews are limited per source address and namespace. A limit on only one of the two would let an attacker
+lock out all agents behind a shared address, or all agents of a namespace."""
+JOB_SYNC_SECONDS = 60.0
+"""For this long after startup, an agent may connect before its job is cached. It gets no directive until then."""
+
 Extra = dict[str, tuple[str, ...]]
+K = TypeVar("K")
+V = TypeVar("V")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +47,7 @@ class Claim:
     job_uid: str
     token: str
     remote: str
-    """Address it connects from; for the log."""
+    """The source address of the connection."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,45 +77,40 @@ class Refused(OperatorError):
 
 
 class Gate:
+    """Decides whether a connection may act for a pod.
+
+    `review` runs a TokenReview for a token and an audience. It returns the user's extra fields, or None if the token is
+    invalid. The other functions read the operator's caches.
+    """
+
     def __init__(
         self,
         *,
         review: Callable[[str, str], Awaitable[Extra | None]],
-        find: Callable[[str], PodRecord | None],
-        siblings: Callable[[str, int], Collection[PodRecord]],
-        read: Callable[[str, str], Awaitable[PodRecord]],
+        find_pod: Callable[[str], PodRecord | None],
+        find_job: Callable[[str], Job | None],
+        slot_pods: Callable[[Job, int], Collection[PodRecord]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._review = review
-        """Token and audience to the token's extra facts; None when it does not hold."""
-        self._find = find
-        """Pod by UID in our own watch."""
-        self._siblings = siblings
-        """All pods of a job UID's slot in our own watch."""
-        self._read = read
-        """A live read of a pod by namespace and name."""
+        self._find_pod = find_pod
+        self._find_job = find_job
+        self._slot_pods = slot_pods
         self._clock = clock
-        self._reviewed: dict[str, tuple[float, Extra]] = {}
-        self._slots = asyncio.Semaphore(REVIEWS_AT_ONCE)
+        self._started_at = clock()
+        self._reviewed_at: dict[bytes, float] = {}
+        self._failures: dict[tuple[str, str], TokenBucket] = {}
+        self._reviews = FairSemaphore(MAX_CONCURRENT_REVIEWS)
 
     async def admit(self, claim: Claim) -> Peer:
-        """Raises Refused."""
+        """Return the verified identity of a new connection, or raise Refused."""
         if not (claim.namespace and claim.job and claim.job_uid and claim.token):
-            raise Refused(401, "unauthenticated", "token and job headers are needed", claim.remote)
-        try:
-            facts = await self._facts(claim)
-            if facts is None:
-                sentence = f"the token does not hold for job {claim.namespace}/{claim.job} ({claim.job_uid})"
-                raise Refused(401, "unauthenticated", sentence, claim.remote)
-            pod_uid, pod_name = _one(facts, POD_UID), _one(facts, POD_NAME)
-            if not pod_uid:
-                raise Refused(401, "unauthenticated", "the token is bound to no pod", claim.remote)
-            pod = self._find(pod_uid) or await self._live(claim.namespace, pod_name, pod_uid)
-        except KubeError as error:
-            sentence = f"tokens can not be reviewed now: {error}"
-            raise Refused(503, "unavailable", sentence, claim.remote) from error
+            raise Refused(401, "unauthenticated", "a token and the job headers are required", claim.remote)
+        # Pod UIDs cannot be guessed, so this rejects invented tokens without a call to the API server.
+        pod = self._find_pod(_read_unverified_pod_uid(claim))
         if pod is None:
-            raise Refused(403, "gone-pod", f"pod {pod_name} does not exist any more", f"{claim.namespace}/{pod_name}")
+            raise Refused(403, "gone-pod", "the token's pod was deleted or is not known yet", claim.remote)
+        await self._authenticate(claim, pod)
         peer = Peer(
             pod_uid=pod.uid,
             pod_name=pod.pod.name,
@@ -113,50 +121,69 @@ class Gate:
             incarnation=pod.pod.incarnation,
         )
         if (peer.namespace, peer.job, peer.job_uid) != (claim.namespace, claim.job, claim.job_uid):
-            sentence = f"pod {peer} is not one of job {claim.namespace}/{claim.job} ({claim.job_uid})"
-            raise Refused(403, "wrong-job", sentence, str(peer))
+            raise _wrong_job(peer)
         self.check(peer)
         return peer
 
     def check(self, peer: Peer) -> None:
-        """Raises Refused when the pod has been replaced. Looks at our own watch only, so it may be asked all the time."""
-        known = self._find(peer.pod_uid)
-        # A spare has no slot when it connects, and may get one later.
-        slot, incarnation = (peer.slot, peer.incarnation) if known is None else (known.pod.slot, known.pod.incarnation)
+        """Raise Refused unless the peer is still a current pod of its job. This makes no API calls."""
+        # Read the labels again: they change when a spare is promoted.
+        record, job = self._find_pod(peer.pod_uid), self._find_job(peer.job_uid)
+        if record is None:
+            raise Refused(403, "gone-pod", f"pod {peer} was deleted", str(peer))
+        slot, incarnation = record.pod.slot, record.pod.incarnation
         if slot == NO_SLOT or incarnation < 0:
-            raise Refused(403, "no-slot", f"pod {peer} carries no slot and incarnation labels", str(peer))
+            raise Refused(403, "no-slot", f"pod {peer} has no valid slot and incarnation labels", str(peer))
+        if job is None and self._clock() - self._started_at < JOB_SYNC_SECONDS:
+            return
+        if job is None or not record.belongs_to(job):
+            raise _wrong_job(peer)
         if slot == SPARE:
             return
-        newest = max((p.pod.incarnation for p in self._siblings(peer.job_uid, slot)), default=-1)
+        newest = max(other.pod.incarnation for other in self._slot_pods(job, slot) if other.belongs_to(job))
         if newest > incarnation:
-            sentence = f"pod {peer} was replaced: slot {slot} belongs to incarnation {newest} now"
-            raise Refused(403, "replaced-pod", sentence, str(peer))
+            message = f"pod {peer} was replaced: slot {slot} belongs to incarnation {newest} now"
+            raise Refused(403, "replaced-pod", message, str(peer))
 
-    async def _facts(self, claim: Claim) -> Extra | None:
+    async def _authenticate(self, claim: Claim, pod: PodRecord) -> None:
+        """Raise Refused unless the API server confirms that the token is for this job and this pod."""
         audience = token_audience(claim.namespace, claim.job, claim.job_uid)
-        key = hashlib.sha256(f"{audience}\0{claim.token}".encode()).hexdigest()
-        known = self._reviewed.get(key)
-        if known is not None and self._clock() - known[0] < REVIEW_SECONDS:
-            return known[1]
-        async with self._slots:
-            facts = await self._review(claim.token, audience)
-        if facts is not None:
-            while len(self._reviewed) >= REVIEWS_KEPT:
-                del self._reviewed[next(iter(self._reviewed))]
-            self._reviewed[key] = (self._clock(), facts)
-        return facts
-
-    async def _live(self, namespace: str, name: str, uid: str) -> PodRecord | None:
-        """Our watch does not know the pod: it may be behind, or the pod may be gone."""
-        if not name:
-            return None
-        try:
-            pod = await self._read(namespace, name)
-        except NotFound:
-            return None
-        return pod if pod.uid == uid else None
+        digest = hashlib.sha256(ascii((audience, claim.token)).encode()).digest()
+        reviewed_at = self._reviewed_at.get(digest)
+        if reviewed_at is not None and self._clock() - reviewed_at < REVIEW_SECONDS:
+            return
+        source = claim.remote, pod.namespace
+        failures = self._failures.get(source) or TokenBucket(FAILURES_PER_SECOND, FAILURE_BURST, self._clock)
+        _cache(self._failures, source, failures)
+        async with self._reviews.acquire(pod.namespace):
+            # Check after queuing, or a burst of concurrent requests would pass before the first one has failed.
+            if failures.delay_seconds() > 0:
+                raise Refused(429, "rate-limited", "too many invalid tokens came from this address", claim.remote)
+            try:
+                extra = await self._review(claim.token, audience)
+            except KubeError as error:
+                raise Refused(503, "unavailable", f"cannot verify tokens now: {error}", claim.remote) from error
+        if extra is None or extra.get(POD_UID) != (pod.uid,):
+            failures.consume()
+            raise Refused(401, "unauthenticated", "the token is not valid for this job and pod", claim.remote)
+        _cache(self._reviewed_at, digest, self._clock())
 
 
-def _one(facts: Extra, key: str) -> str:
-    values = facts.get(key, ())
-    return values[0] if len(values) == 1 else ""
+def _read_unverified_pod_uid(claim: Claim) -> str:
+    """Return the pod UID in a service account token without checking the signature, or raise Refused."""
+    try:
+        _, payload, _ = claim.token.split(".")
+        return str(msgspec.json.decode(base64.urlsafe_b64decode(payload + "=="))["kubernetes.io"]["pod"]["uid"])
+    except (msgspec.DecodeError, ValueError, KeyError, TypeError, RecursionError) as error:
+        raise Refused(401, "unauthenticated", "the token is not bound to a pod", claim.remote) from error
+
+
+def _wrong_job(peer: Peer) -> Refused:
+    return Refused(403, "wrong-job", f"pod {peer} does not belong to the job that it names", str(peer))
+
+
+def _cache(entries: dict[K, V], key: K, value: V) -> None:
+    """Store an entry, and evict the oldest one if the cache is full."""
+    entries[key] = value
+    if len(entries) > MAX_CACHE_ENTRIES:
+        del entries[next(iter(entries))]

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from .kube import JobKey
+from .model import Job
+from .objects import PodRecord
 from .parse import Parsed, parse
 
 
@@ -28,6 +30,16 @@ class Jobs:
     def named(self, namespace: str, name: str) -> str | None:
         """UID of the newest job object of that name."""
         return self._by_name.get((namespace, name))
+
+    def find_job(self, uid: str) -> Job | None:
+        """Return the job with this UID, or None if it is not in the cache."""
+        parsed = self._known.get(uid)
+        return None if parsed is None else parsed.job
+
+    def is_managed(self, pod: PodRecord) -> bool:
+        """Return whether the pod belongs to the job that it names as its owner."""
+        job = self.find_job(pod.owner)
+        return job is not None and pod.belongs_to(job)
 
     def all(self) -> Iterable[Parsed]:
         return tuple(self._known.values())
@@ -49,7 +61,11 @@ class Jobs:
             return False
         parsed = parse(body)
         self._known[parsed.job.uid] = parsed
-        self._by_name[parsed.job.namespace, parsed.job.name] = parsed.job.uid
+        name = parsed.job.namespace, parsed.job.name
+        current = self._known.get(self._by_name.get(name, ""))
+        # A late event for a deleted job must not take the name from the job that replaced it.
+        if current is None or int(current.version) <= int(parsed.version):
+            self._by_name[name] = parsed.job.uid
         return True
 
     def gone(self, uid: str) -> None:

@@ -3,6 +3,7 @@
 Partial structs: what is not named here is skipped by the decoder, so that a pod costs microseconds and a kilobyte.
 """
 
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -10,7 +11,7 @@ import msgspec
 
 from ciuic_api import names
 
-from .model import Node, Pod
+from .model import Job, Node, Pod
 
 
 class _Json(msgspec.Struct, frozen=True, rename="camel"):
@@ -122,6 +123,26 @@ class PodRecord:
     owner: str
     """UID of the controlling owner; empty for a pod that nobody owns (any more)."""
     pod: Pod
+
+    def belongs_to(self, job: Job) -> bool:
+        """Return whether this pod is one of the job's rank pods or spares.
+
+        Anyone who can create a pod chooses its labels and owner references. They count only inside the job's own
+        namespace, and only with an incarnation that the operator has issued.
+        """
+        return (
+            (self.namespace, self.job, self.owner) == (job.namespace, job.name, job.uid)
+            and self.pod.slot != names.NO_SLOT
+            and 0 <= self.pod.incarnation < job.status.next_incarnation
+        )
+
+
+POD_INDEXES: Mapping[str, Callable[[PodRecord], Hashable]] = {
+    "job": lambda record: (record.namespace, record.job),
+    "slot": lambda record: (record.namespace, record.job, record.pod.slot),
+    "node": lambda record: record.pod.node,
+}
+"""The indexes of the pod cache. Keys that come from labels include the namespace, which a tenant cannot forge."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

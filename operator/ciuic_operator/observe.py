@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from ciuic_api.jobstatus import JobStatus
-from ciuic_api.names import NO_SLOT
 
 from .errors import KubeError, NotFound
 from .jobs import Jobs
@@ -97,12 +96,9 @@ class Observe:
         parsed = self._jobs.get(uid)
         if parsed is None:
             return None
-        pods = tuple(
-            sorted(
-                (r.pod for r in self._pods.by("owner", uid) if r.pod.slot != NO_SLOT and r.pod.incarnation >= 0),
-                key=lambda pod: (pod.slot, pod.incarnation),
-            )
-        )
+        labeled = self._pods.by("job", (parsed.job.namespace, parsed.job.name))
+        owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
+        pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
         heard = self._agents(uid)
         world = World(
             now=self._now(),
@@ -161,7 +157,8 @@ class Observe:
 
     def _is_taken(self, node: str) -> bool:
         """What has ended is kept for its log and holds nothing."""
-        return any(record.pod.phase not in ("Succeeded", "Failed") for record in self._pods.by("node", node))
+        managed = filter(self._jobs.is_managed, self._pods.by("node", node))
+        return any(record.pod.phase not in ("Succeeded", "Failed") for record in managed)
 
     async def _owner_alive(self, world: World) -> bool | None:
         """Asked only when slot 0 says that another job of this cluster owns the run."""

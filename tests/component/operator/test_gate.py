@@ -1,18 +1,31 @@
 """Who may speak for a pod: a token for this job object, bound to a pod that is a current one of it."""
 
+import asyncio
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE, token_audience
-from ciuic_operator.errors import NotFound, Unavailable
-from ciuic_operator.gate import REVIEW_SECONDS, Claim, Gate, Refused
+from ciuic_operator.errors import Unavailable
+from ciuic_operator.gate import (
+    FAILURE_BURST,
+    JOB_SYNC_SECONDS,
+    MAX_CONCURRENT_REVIEWS,
+    REVIEW_SECONDS,
+    Claim,
+    Gate,
+    Refused,
+)
+from ciuic_operator.model import Job
 from ciuic_operator.objects import PodRecord, pod_record
-from component_bodies import pod_body
+from ciuic_operator.parse import parse
+from component_bodies import job_body, pod_body, pod_token
 
-CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token="t", remote="10.0.0.1")
+CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token=pod_token("uid-tiny-0-0"), remote="10.0.0.1")
+FORGED = pod_token("uid-tiny-0-0", signature="forged")
+JOB = parse(job_body(status={"nextIncarnation": 8})).job
 AUDIENCE = token_audience("team", "tiny", "u")
 
 
@@ -25,7 +38,7 @@ class Cluster:
     """What the gate asks."""
 
     watched: list[PodRecord] = field(default_factory=list)
-    live: list[PodRecord] = field(default_factory=list)
+    jobs: dict[str, Job] = field(default_factory=lambda: {"u": JOB})
     tokens: dict[tuple[str, str], str] = field(default_factory=dict)
     """(token, audience) to pod name."""
     reviews: int = 0
@@ -34,6 +47,7 @@ class Cluster:
 
     async def review(self, token: str, audience: str) -> dict[str, tuple[str, ...]] | None:
         self.reviews += 1
+        await asyncio.sleep(0)
         if self.down:
             raise Unavailable("no answer")
         name = self.tokens.get((token, audience))
@@ -47,27 +61,21 @@ class Cluster:
     def find(self, uid: str) -> PodRecord | None:
         return next((record for record in self.watched if record.uid == uid), None)
 
-    def siblings(self, owner: str, slot: int) -> Collection[PodRecord]:
-        return [record for record in self.watched if (record.owner, record.pod.slot) == (owner, slot)]
-
-    async def read(self, namespace: str, name: str) -> PodRecord:
-        for found in self.live:
-            if found.pod.name == name:
-                return found
-        raise NotFound(name)
+    def slot_pods(self, job: Job, slot: int) -> Collection[PodRecord]:
+        return [record for record in self.watched if record.pod.slot == slot]
 
 
 @pytest.fixture
 def cluster() -> Cluster:
-    return Cluster(tokens={("t", AUDIENCE): "tiny-0-0"}, watched=[record("tiny-0-0")])
+    return Cluster(tokens={(CLAIM.token, AUDIENCE): "tiny-0-0"}, watched=[record("tiny-0-0")])
 
 
 def gate(cluster: Cluster) -> Gate:
     return Gate(
         review=cluster.review,
-        find=cluster.find,
-        siblings=cluster.siblings,
-        read=cluster.read,
+        find_pod=cluster.find,
+        find_job=cluster.jobs.get,
+        slot_pods=cluster.slot_pods,
         clock=lambda: cluster.now,
     )
 
@@ -97,7 +105,7 @@ async def test_an_incomplete_claim_costs_no_review(cluster: Cluster, missing: st
 async def test_a_token_for_another_job_object_does_not_hold(cluster: Cluster) -> None:
     assert await refusal(cluster, claim(job_uid="u2")) == (401, "unauthenticated")
     assert await refusal(cluster, claim(job="other")) == (401, "unauthenticated")
-    assert await refusal(cluster, claim(token="forged")) == (401, "unauthenticated")
+    assert await refusal(cluster, claim(token=FORGED)) == (401, "unauthenticated")
 
 
 async def test_a_token_for_this_job_from_a_pod_of_another(cluster: Cluster) -> None:
@@ -141,18 +149,14 @@ async def test_a_spare_may_speak_and_gets_a_slot(cluster: Cluster) -> None:
         one.check(peer)
 
 
-async def test_a_pod_that_our_watch_does_not_know_is_read(cluster: Cluster) -> None:
-    cluster.watched, cluster.live = [], [record("tiny-0-0")]
-    assert (await gate(cluster).admit(CLAIM)).pod_name == "tiny-0-0"
-
-
 async def test_a_pod_that_is_gone_is_refused_though_its_token_still_holds(cluster: Cluster) -> None:
     cluster.watched = []
     assert await refusal(cluster) == (403, "gone-pod")
     namesake = record("tiny-0-0")
     object.__setattr__(namesake, "uid", "another")
-    cluster.live = [namesake]
+    cluster.watched = [namesake]
     assert await refusal(cluster) == (403, "gone-pod")
+    assert cluster.reviews == 0
 
 
 async def test_a_pod_without_slot_is_refused(cluster: Cluster) -> None:
@@ -160,13 +164,17 @@ async def test_a_pod_without_slot_is_refused(cluster: Cluster) -> None:
     assert await refusal(cluster) == (403, "no-slot")
 
 
-async def test_a_token_that_is_bound_to_no_pod(cluster: Cluster) -> None:
-    async def review(token: str, audience: str) -> dict[str, tuple[str, ...]] | None:
-        return {}
+@pytest.mark.parametrize(
+    "token", ["opaque", "a.e30.c", "a.W10.c", "a.b.c", "a.\udcff.c", f"a.{'W1tb' * 2000}.c"], ids=range(6)
+)
+async def test_token_without_a_pod_is_refused_without_a_review(cluster: Cluster, token: str) -> None:
+    assert await refusal(cluster, claim(token=token)) == (401, "unauthenticated")
+    assert cluster.reviews == 0
 
-    one = Gate(review=review, find=cluster.find, siblings=cluster.siblings, read=cluster.read)
-    with pytest.raises(Refused, match="bound to no pod"):
-        await one.admit(CLAIM)
+
+async def test_review_must_confirm_the_pod_in_the_token(cluster: Cluster) -> None:
+    cluster.tokens[CLAIM.token, AUDIENCE] = "another-pod"
+    assert await refusal(cluster) == (401, "unauthenticated")
 
 
 async def test_a_server_that_does_not_answer_is_no_verdict(cluster: Cluster) -> None:
@@ -185,5 +193,41 @@ async def test_reviews_are_remembered_for_a_short_while(cluster: Cluster) -> Non
     assert cluster.reviews == 2
     for _ in range(2):
         with pytest.raises(Refused):
-            await one.admit(claim(token="forged"))
+            await one.admit(claim(token=FORGED))
     assert cluster.reviews == 4, "a refusal is not remembered: the token may be good in a moment"
+
+
+@pytest.mark.parametrize(("namespace", "incarnation"), [("hostile", 5), ("team", 8)])
+async def test_forged_pod_neither_joins_nor_replaces_a_rank(cluster: Cluster, namespace: str, incarnation: int) -> None:
+    cluster.watched.append(replace(record("forged", incarnation=incarnation), namespace=namespace))
+    token = pod_token("uid-forged")
+    cluster.tokens[token, token_audience(namespace, "tiny", "u")] = "forged"
+    assert await refusal(cluster, claim(namespace=namespace, token=token)) == (403, "wrong-job")
+    assert (await gate(cluster).admit(CLAIM)).pod_name == "tiny-0-0"
+
+
+async def test_unknown_job_is_tolerated_only_during_startup(cluster: Cluster) -> None:
+    cluster.jobs.clear()
+    one = gate(cluster)
+    peer = await one.admit(CLAIM)
+    cluster.now = JOB_SYNC_SECONDS
+    with pytest.raises(Refused, match="does not belong"):
+        one.check(peer)
+
+
+@pytest.mark.parametrize(
+    "attack",
+    [claim(token=FORGED, remote="10.6.6.6"), claim(token=pod_token("uid-hostile", signature="forged"))],
+    ids=["names-the-victim-pod", "shares-the-victim-address"],
+)
+async def test_invalid_tokens_are_limited_without_locking_out_agents(cluster: Cluster, attack: Claim) -> None:
+    cluster.watched.append(replace(record("hostile"), namespace="hostile"))
+    one = gate(cluster)
+    await asyncio.gather(*(one.admit(attack) for _ in range(500)), return_exceptions=True)
+    assert cluster.reviews <= FAILURE_BURST + MAX_CONCURRENT_REVIEWS
+    with pytest.raises(Refused, match="too many invalid tokens"):
+        await one.admit(attack)
+    assert (await one.admit(CLAIM)).pod_name == "tiny-0-0"
+    cluster.now += 60
+    with pytest.raises(Refused, match="not valid"):
+        await one.admit(attack)

@@ -37,6 +37,7 @@ def test_a_name_belongs_to_its_newest_object() -> None:
     jobs = Jobs()
     jobs.accept(job_body("old", 5))
     jobs.accept(job_body("new", 9))
+    jobs.accept(job_body("old", 6))
     jobs.gone("old")
     assert jobs.named("team", "tiny") == "new" and [one.job.uid for one in jobs.all()] == ["new"]
     jobs.gone("new")

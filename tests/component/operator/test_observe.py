@@ -13,7 +13,7 @@ from ciuic_operator.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.jobs import Jobs
 from ciuic_operator.kube import JobKey, PodEvent
 from ciuic_operator.model import Agent, Fleet, Node
-from ciuic_operator.objects import NodeRecord, PodRecord, pod_record
+from ciuic_operator.objects import POD_INDEXES, NodeRecord, PodRecord, pod_record
 from ciuic_operator.observe import HELD_UP_SECONDS, OWNER_SECONDS, WARNING_SECONDS, Observation, Observe
 from ciuic_operator.obstacles import Obstacles
 from ciuic_operator.receivers import Receiver, ReceiverType
@@ -43,9 +43,9 @@ class Sources:
 
     def __post_init__(self) -> None:
         self.jobs = Jobs()
+        self.body.setdefault("status", {}).setdefault("nextIncarnation", 2)
         self.jobs.accept(self.body)
-        keys = {"owner": lambda r: r.owner, "job": lambda r: (r.namespace, r.job), "node": lambda r: r.pod.node}
-        self.pods: Store[PodRecord] = Store(keys, lambda before, after: None)
+        self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
         self.observe = Observe(
             jobs=self.jobs,
@@ -136,6 +136,9 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
         sources.pod("tiny-0-0", slot=0, incarnation=0, spec={"nodeName": "taken"})
         sources.pod("other-0-0", owner="other", job="other", spec={"nodeName": "taken too"})
         sources.pod("past-0-0", owner="past", job="past", spec={"nodeName": "free"}, status={"phase": "Succeeded"})
+        sources.pod("forged", owner="nobody", job="x", spec={"nodeName": "free"})
+        for name in ("other", "past"):
+            sources.jobs.accept(job_body(name, 5, name, status={"nextIncarnation": 1}))
         states: dict[str, dict[str, Any]] = {
             "taken": {},
             "taken too": {},
@@ -168,6 +171,16 @@ async def test_pods_of_another_object_are_never_ours() -> None:
     sources.pod("tiny-x", slot=NO_SLOT)
     world = (await sources.seen()).world
     assert world.pods == () and world.foreign_pods == ("tiny-0-0", "tiny-1-1")
+
+
+@pytest.mark.parametrize(("namespace", "incarnation"), [("hostile", 1), ("team", 2)])
+async def test_pod_with_a_forged_owner_is_ignored(namespace: str, incarnation: int) -> None:
+    sources = Sources()
+    genuine = sources.pod("tiny-0-0")
+    sources.pod("forged", incarnation=incarnation, metadata={"namespace": namespace})
+    sources.agent("forged")
+    world = (await sources.seen()).world
+    assert (world.pods, world.agents, world.foreign_pods) == ((genuine.pod,), {}, ())
 
 
 async def test_a_namesake_on_a_lost_node_holds_up_nobody() -> None:
