@@ -72,6 +72,7 @@ def assemble(
 
     def forget(job_uid: str) -> None:
         hub.forget_job(job_uid)
+        observe.forget(job_uid)
         execute.forget(job_uid)
         obstacles.forget(job_uid)
         alerts.forget(job_uid)

@@ -49,6 +49,15 @@ class Observation:
     status_unreadable: bool = False
 
 
+@dataclass(frozen=True)
+class _OwnerLookup:
+    """Whether the job that owns a checkpoint run still existed at a given time."""
+
+    uid: str
+    alive: bool
+    checked_at: float
+
+
 class Observe:
     def __init__(
         self,
@@ -87,7 +96,8 @@ class Observe:
         self._now = now
         self._clock = clock
         self._fleet_known: tuple[dict[str, Fleet], float] | None = None
-        self._owners: dict[str, tuple[bool, float]] = {}
+        self._owners: dict[str, _OwnerLookup] = {}
+        """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._asked: dict[str, tuple[dict[str, str], float]] = {}
         """By job: what was found out of a pod that does not start, and when."""
 
@@ -129,6 +139,11 @@ class Observe:
             status_unreadable=bool(parsed.status_unreadable),
         )
 
+    def forget(self, job_uid: str) -> None:
+        """Drop the cached lookups of a deleted job."""
+        self._owners.pop(job_uid, None)
+        self._asked.pop(job_uid, None)
+
     def _nodes_of(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
         """Where its pods are, and which they keep off for as long as these are about to go."""
         names = {pod.node for pod in pods if pod.node is not None} | {one.node for one in status.avoided if one.going}
@@ -167,15 +182,18 @@ class Observe:
         owner = run.owner if run is not None else None
         if owner is None or owner.uid == world.job.uid or owner.cluster != world.cluster:
             return None
-        known = self._owners.get(owner.uid)
-        if known is not None and (not known[0] or self._clock() - known[1] < OWNER_SECONDS):
-            return known[0]
+        if (known := self._owners.get(world.job.uid)) is not None:
+            recent = self._clock() - known.checked_at < OWNER_SECONDS
+            if known.uid == owner.uid and (recent or not known.alive):
+                return known.alive
+            if recent:
+                return None  # An agent that keeps naming new owners must not cause a list call for each one.
         _, keys = await self._list_jobs()
         pods = [one.pod for one in self._pods.by("job", (owner.namespace, owner.name)) if one.owner == owner.uid]
         # A deleted job's pods may still save its last checkpoint.
         ending = any(not self._holds_its_name_alone(pod) for pod in pods)
         alive = ending or any(key.uid == owner.uid for key in keys)
-        self._owners[owner.uid] = (alive, self._clock())
+        self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self._clock())
         return alive
 
     async def _held_up(self, world: World) -> dict[str, str]:

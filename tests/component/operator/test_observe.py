@@ -240,6 +240,15 @@ class TestOwner:
         sources.agent("tiny-0-0", run=run)
         assert (await sources.seen()).world.owner_alive is None and sources.lists == 0
 
+    async def test_changing_owners_cause_one_lookup_until_the_job_is_forgotten(self) -> None:
+        sources = Sources()
+        sources.pod("tiny-0-0")
+        for uid, alive in (("first", False), ("second", None), ("third", None)):
+            sources.agent("tiny-0-0", run=owned(uid))
+            assert (await sources.seen()).world.owner_alive is alive and sources.lists == 1
+        sources.observe.forget("u")
+        assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
+
     async def test_only_slot_zero_is_believed(self) -> None:
         sources = Sources()
         sources.pod("tiny-1-1", slot=1)
@@ -304,6 +313,13 @@ class TestHeldUp:
         for _ in range(2):
             assert (await sources.seen()).world.held_up == {}
         assert sources.asked == ["uid-tiny-0-0"], "asked again after a while"
+
+    async def test_events_of_a_deleted_job_are_dropped(self) -> None:
+        sources = self.waiting()
+        await sources.seen()
+        sources.observe.forget("u")
+        sources.warnings = ()
+        assert (await sources.seen()).world.held_up == {}
 
     async def test_an_old_warning_is_not_believed(self) -> None:
         sources = self.waiting()
