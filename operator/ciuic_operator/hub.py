@@ -58,6 +58,13 @@ def relevant(report: Report) -> tuple[object, ...]:
         report.upload.committed,
         report.upload.failing_seconds > 0,
         report.uploads_done,
+        report.evidence,
+        report.gpu_faults,
+        report.rollback,
+        report.ending,
+        # The text of these two contains numbers that can change with every step.
+        len(report.shortages),
+        tuple(remark.reason for remark in report.remarks),
         tuple((seen.name, seen.seen_seconds_ago is None, seen.stopped) for seen in report.log),
     )
 

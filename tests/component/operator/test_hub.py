@@ -13,7 +13,7 @@ import pytest
 from ciuic_api import protocol
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.protocol import AgentState, Directive, LogSeen, Metrics, RankState, Report
-from ciuic_operator import certificates
+from ciuic_operator import certificates, hub
 from ciuic_operator.gate import Claim, Peer, Refused
 from ciuic_operator.hub import CLOSE_GARBAGE, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, Hub
 from waiting import eventually
@@ -328,3 +328,16 @@ def replace_report(**fields: object) -> Report:
 @pytest.fixture(autouse=True)
 def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"evidence": protocol.Evidence(attempt=1)},
+        {"gpu_faults": (protocol.GpuFault(gpu=0, xid=79),)},
+        {"rollback": protocol.Rollback(why="The loss diverged.")},
+        {"ending": True},
+    ],
+)
+def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:
+    assert hub.relevant(replace_report(**change)) != hub.relevant(REPORT)
