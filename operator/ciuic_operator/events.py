@@ -8,7 +8,7 @@ import contextlib
 import hashlib
 import logging
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 COMPONENT = "deepseekjob-operator"
 REPEAT_SECONDS = 600.0
 KEPT = 10_000
+MAX_QUEUED_PER_NAMESPACE = 2_000
 AT_ONCE = 4
 AGAIN_SECONDS = 5.0
 MESSAGE_MAX = 1024
@@ -43,16 +44,19 @@ class Events:
         self._sent: OrderedDict[tuple[str, str, str], float] = OrderedDict()
         self._waiting = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(AT_ONCE)]
         """Namespace, event, and since when. Those of one job stay in their order."""
+        self._queued: Counter[str] = Counter()
         self._said = ""
 
     def emit(self, job: Job, reason: Reason, message: str, warning: bool) -> None:
         """Not when the same reason and message were sent for this job within the last ten minutes."""
+        message = message[:MESSAGE_MAX]
         key = (job.uid, str(reason), message)
         sent = self._sent.get(key)
         if sent is not None and self._clock() - sent < REPEAT_SECONDS:
             return
         waiting = self._waiting[hash(job.uid) % AT_ONCE]
-        if waiting.qsize() < KEPT:
+        if waiting.qsize() < KEPT and self._queued[job.namespace] < MAX_QUEUED_PER_NAMESPACE:
+            self._queued[job.namespace] += 1
             waiting.put_nowait((job.namespace, event(job, reason, message, warning, self._now()), self._clock()))
         self._sent[key] = self._clock()
         self._sent.move_to_end(key)
@@ -74,6 +78,7 @@ class Events:
                 if self._clock() - since > REPEAT_SECONDS:
                     break
                 await asyncio.sleep(AGAIN_SECONDS)
+            self._queued -= Counter([namespace])
             waiting.task_done()
 
     async def _is_done(self, namespace: str, made: JsonObject) -> bool:

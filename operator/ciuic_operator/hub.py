@@ -8,7 +8,7 @@ import asyncio
 import logging
 import ssl
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -19,6 +19,7 @@ from aiohttp import web
 from ciuic_api import protocol
 from ciuic_api.protocol import Directive, Report
 
+from .flow_control import TokenBucket
 from .gate import Claim, Peer, Refused
 from .model import FRESH_SECONDS, Agent
 from .silence import LOST_SECONDS
@@ -29,6 +30,12 @@ HEARTBEAT_SECONDS = 20.0
 """Pings on idle connections, so that one whose peer vanished is closed."""
 CLOSE_SECONDS = 2.0
 REFUSALS_KEPT = 4096
+REPORTS_PER_SECOND = 100.0
+"""The hub reads no faster than this from one connection. An agent normally sends one report per second."""
+REPORT_UNIT_BYTES = 16 * 1024
+"""For the rate limit, a large report counts as several reports of this size."""
+NAMESPACE_BUDGET_BYTES = 256 * 1024**2
+"""The memory that the latest reports of one namespace may use in total."""
 
 CLOSE_GARBAGE = 4000
 CLOSE_REPLACED_CONNECTION = 4001
@@ -78,6 +85,7 @@ class _Heard:
     relevant: tuple[object, ...]
     at: float
     steady_since: float
+    memory_bytes: int
 
 
 @dataclass(eq=False)
@@ -86,6 +94,11 @@ class _Connection:
     socket: web.WebSocketResponse
     wanted: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the current directive is to be sent."""
+
+
+def _estimate_memory_bytes(data: bytes) -> int:
+    """Estimate the size of a JSON message after decoding, when each value and each object has a fixed overhead."""
+    return len(data) + 32 * data.count(b",") + 96 * data.count(b"{")
 
 
 def _unreadable(error: object, peer: Peer) -> Refused:
@@ -116,6 +129,7 @@ class Hub:
         self._refused = refused
         """Called with the code of each refusal; counts them."""
         self._heard: dict[str, dict[str, _Heard]] = {}
+        self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, tuple[Directive, bytes]]] = {}
         self._connections: dict[str, _Connection] = {}
         self._said: OrderedDict[tuple[str, str], None] = OrderedDict()
@@ -153,13 +167,30 @@ class Hub:
 
     def forget_job(self, job_uid: str) -> None:
         self._directives.pop(job_uid, None)
-        for uid in self._heard.pop(job_uid, {}):
+        for uid in list(self._heard.get(job_uid, {})):
+            self._drop_report(job_uid, uid)
             self._hang_up(uid, "the job does not exist any more")
 
     def forget_pod(self, job_uid: str, pod_uid: str) -> None:
-        self._heard.get(job_uid, {}).pop(pod_uid, None)
+        self._drop_report(job_uid, pod_uid)
         self._directives.get(job_uid, {}).pop(pod_uid, None)
         self._hang_up(pod_uid, "the pod does not exist any more")
+
+    def _drop_report(self, job_uid: str, pod_uid: str) -> None:
+        """Delete a pod's report and return its memory to the namespace's budget."""
+        heard = self._heard.get(job_uid, {}).pop(pod_uid, None)
+        if heard is None:
+            return
+        self._namespace_bytes -= Counter({heard.peer.namespace: heard.memory_bytes})
+        if not self._heard[job_uid]:
+            del self._heard[job_uid]
+
+    def _reserve_memory(self, peer: Peer, additional_bytes: int) -> None:
+        """Charge memory to the peer's namespace, or raise Refused if that would exceed the budget."""
+        if self._namespace_bytes[peer.namespace] + additional_bytes > NAMESPACE_BUDGET_BYTES:
+            message = f"reports from namespace {peer.namespace} exceed {NAMESPACE_BUDGET_BYTES // 1024**2} MiB"
+            raise Refused(429, "over-budget", message, str(peer))
+        self._namespace_bytes[peer.namespace] += additional_bytes
 
     @property
     def connected(self) -> int:
@@ -234,6 +265,7 @@ class Hub:
 
     async def _receive(self, connection: _Connection) -> None:
         socket, peer = connection.socket, connection.peer
+        rate_limit = TokenBucket(REPORTS_PER_SECOND, burst=REPORTS_PER_SECOND)
         async for message in socket:
             if self._connections.get(peer.pod_uid) is not connection:
                 return
@@ -241,28 +273,34 @@ class Hub:
                 self._refuse(_unreadable(message.data, peer))
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
+            data = message.data.encode() if isinstance(message.data, str) else message.data
             try:
                 self._check(peer)
-                self._take(connection, protocol.decode_report(message.data))
-            except msgspec.DecodeError as error:
+                self._take(connection, protocol.decode_report(data), _estimate_memory_bytes(data))
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 await self._reject(connection, CLOSE_GARBAGE, Refused(400, "garbage", f"no report: {error}", str(peer)))
                 return
             except Refused as refusal:
                 await self._reject(connection, CLOSE_REFUSED, refusal)
                 return
+            rate_limit.consume(max(1.0, len(data) / REPORT_UNIT_BYTES))
+            if delay := rate_limit.delay_seconds():
+                await asyncio.sleep(delay)
 
-    def _take(self, connection: _Connection, report: Report) -> None:
+    def _take(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
         peer = connection.peer
         # What the pod was made as stands in its name. A spare that got a slot has another number by now.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
             sentence = f"a report of incarnation {report.incarnation} from pod {peer}"
             raise Refused(403, "wrong-incarnation", sentence, str(peer))
-        known = self._heard.setdefault(peer.job_uid, {}).get(peer.pod_uid)
+        known = self._heard.get(peer.job_uid, {}).get(peer.pod_uid)
         repeated = known is not None and known.report.boot == report.boot and report.sequence <= known.report.sequence
         if not repeated:
+            self._reserve_memory(peer, memory_bytes - (known.memory_bytes if known else 0))
             now, now_relevant = time.monotonic(), relevant(report)
             steady_since = known.steady_since if known is not None and now - known.at <= FRESH_SECONDS else now
-            self._heard[peer.job_uid][peer.pod_uid] = _Heard(peer, report, now_relevant, now, steady_since)
+            heard = _Heard(peer, report, now_relevant, now, steady_since, memory_bytes)
+            self._heard.setdefault(peer.job_uid, {})[peer.pod_uid] = heard
             if known is None or known.relevant != now_relevant:
                 self._changed(peer.job_uid)
         connection.wanted.set()
@@ -311,4 +349,4 @@ class Hub:
         while len(self._said) >= REFUSALS_KEPT:
             self._said.popitem(last=False)
         self._said[key] = None
-        log.warning("refused %s (%s): %s", refusal.peer, refusal.code, refusal)
+        log.warning("refused %s (%s): %.500s", refusal.peer, refusal.code, refusal)

@@ -435,3 +435,14 @@ async def test_small_job_does_not_wait_for_large_jobs(namespace: str, large_jobs
     )
     created = [call for call in cluster.done if call.startswith("create")]
     assert created.index("create tiny-0-0") <= 2 * CREATED_AT_ONCE
+
+
+async def test_one_namespace_cannot_fill_the_event_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "MAX_QUEUED_PER_NAMESPACE", 2)
+    cluster = Cluster()
+    hostile = replace(cluster.world.job, namespace="hostile")
+    for burst in range(2):
+        for number in range(10):
+            cluster.sender.emit(hostile, Reason.TRAINING, f"{burst}.{number}", warning=False)
+        await cluster.carry_out(plan(EmitEvent(reason=Reason.TRAINING, message=str(burst))))
+    assert [event["metadata"]["namespace"] for event in cluster.events] == ["hostile", "hostile", "team"] * 2

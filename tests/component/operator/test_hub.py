@@ -341,3 +341,38 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 )
 def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:
     assert hub.relevant(replace_report(**change)) != hub.relevant(REPORT)
+
+
+@pytest.mark.parametrize("data", [b'{"boot":"\xff"}', b'{"unknown":' + b"[" * 100_000], ids=["encoding", "nesting"])
+async def test_undecodable_report_closes_only_its_connection(harness: Harness, data: bytes) -> None:
+    socket = await harness.connect()
+    await socket.send_bytes(data)
+    assert (await closing(socket))[0] == CLOSE_GARBAGE
+    await serves(harness)
+
+
+async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub, "NAMESPACE_BUDGET_BYTES", 15_000)
+    harness.peers |= {uid: replace(PEER, pod_uid=uid, namespace="hostile") for uid in ("a", "b")}
+    harness.hub.publish(JOB, dict.fromkeys(("a", "b", "pod-0"), Directive(attempt=1, run=False, slot=0)))
+
+    async def is_accepted(token: str, sequence: int = 1) -> bool:
+        async with await harness.connect(token) as socket:
+            await socket.send_bytes(protocol.encode(replace_report(boot="x" * 10_000, sequence=sequence)))
+            return (await socket.receive()).type is aiohttp.WSMsgType.BINARY
+
+    assert await is_accepted("a") and await is_accepted("a", sequence=2)
+    assert not await is_accepted("b") and harness.refusals == ["over-budget"]
+    assert await is_accepted("t0")
+    harness.hub.forget_pod(JOB, "a")
+    assert await is_accepted("b")
+
+
+async def test_report_flood_slows_only_its_connection(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub, "REPORTS_PER_SECOND", 0.001)
+    monkeypatch.setattr(hub, "CLOSE_SECONDS", 0.1)
+    socket = await harness.connect()
+    for sequence in range(1, 10):
+        await socket.send_bytes(protocol.encode(replace_report(sequence=sequence)))
+    await serves(harness)
+    assert harness.hub.agents(JOB)["pod-0"].report.sequence == 1
