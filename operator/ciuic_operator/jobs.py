@@ -4,6 +4,7 @@ A job is never taken from older to newer and back: whatever is older than what i
 never rests on a status from before our own last write.
 """
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -11,7 +12,9 @@ from typing import Any
 from .kube import JobKey
 from .model import Job
 from .objects import PodRecord
-from .parse import Parsed, parse
+from .parse import Parsed, parse, parse_without_spec
+
+log = logging.getLogger(__name__)
 
 
 class Jobs:
@@ -59,7 +62,12 @@ class Jobs:
         known = self._known.get(str(meta["uid"]))
         if known is not None and int(known.version) >= int(meta["resourceVersion"]):
             return False
-        parsed = parse(body)
+        try:
+            parsed = parse(body)
+        except Exception as error:  # A spec that triggers a bug in validation must affect only its own job.
+            log.exception("%s/%s: cannot parse the job", meta["namespace"], meta["name"])
+            message = f"the operator failed to read the spec ({error!r:.200}); undo the last change and report this bug"
+            parsed = parse_without_spec(body, message)
         self._known[parsed.job.uid] = parsed
         name = parsed.job.namespace, parsed.job.name
         current = self._known.get(self._by_name.get(name, ""))

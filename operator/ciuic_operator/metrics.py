@@ -4,6 +4,7 @@ Per-job series carry namespace and name and come from the jobs as they are known
 deleted job leaves nothing behind.
 """
 
+import logging
 from collections import Counter as Tally
 from collections.abc import Callable, Iterable, Mapping
 
@@ -16,6 +17,8 @@ from ciuic_api.conditions import WARNINGS
 from ciuic_api.jobstatus import TERMINAL, JobStatus, State
 
 from .model import Job, reached
+
+log = logging.getLogger(__name__)
 
 RECOVERY_BUCKETS_SECONDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600)
 ALL_STAGES = "all"
@@ -30,6 +33,20 @@ class _JobSeries(Collector):
 
     def collect(self) -> Iterable[Metric]:
         jobs = list(self._jobs())
+        try:
+            return list(self._build_families(jobs))
+        except Exception:  # noqa: BLE001 - omit the jobs that cause the error, and log them below
+            return list(self._build_families([job for job in jobs if self._is_exportable(job)]))
+
+    def _is_exportable(self, job: Job) -> bool:
+        try:
+            list(self._build_families([job]))
+        except Exception:
+            log.exception("%s/%s: cannot export metrics", job.namespace, job.name)
+            return False
+        return True
+
+    def _build_families(self, jobs: list[Job]) -> Iterable[Metric]:
         states = GaugeMetricFamily("deepseekjob_jobs", "Jobs in each state.", labels=["state"])
         tally = Tally(job.status.state for job in jobs)
         for state in State:
@@ -57,7 +74,7 @@ class _JobSeries(Collector):
             for job in jobs:
                 number = value(job.status)
                 if number is not None:
-                    family.add_metric([job.namespace, job.name], number)
+                    family.add_metric([job.namespace, job.name], float(number))
             yield family
         warnings = GaugeMetricFamily(
             "deepseekjob_job_warning", "1 for each condition that says what is wrong.", labels=(*JOB, "condition")

@@ -6,7 +6,7 @@ would say of pods or attempts that already exist is not known then: `unreadable`
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -93,6 +93,14 @@ def parse(body: Mapping[str, Any]) -> Parsed:
     )
 
 
+def parse_without_spec(body: Mapping[str, Any], message: str) -> Parsed:
+    """Parse only a job's identity and status, and mark its spec as unreadable with the given message."""
+    metadata = {**body["metadata"], "labels": {}, "annotations": {}}
+    parsed = parse({"metadata": metadata, "status": body.get("status"), "spec": {}})
+    job = replace(parsed.job, problems=((Reason.INVALID_SPEC, message),))
+    return replace(parsed, job=job, spec_unreadable=message)
+
+
 def sentence(root: str, error: ValidationError) -> str:
     """The first mistake as one sentence: field, value, what is wrong, what to do."""
     first = error.errors(include_url=False)[0]
@@ -107,9 +115,9 @@ def sentence(root: str, error: ValidationError) -> str:
         return f"{field} is not known to this version of the operator{more}; {remedy}"
     value = repr(first["input"])
     value = value if len(value) <= 80 else f"{value[:77]}..."
-    remedy = (
-        "the operator leaves the job alone until it is" if root == "status" else "change it and apply the job again"
-    )
+    remedy = "change it and apply the job again"
+    if root == "status":
+        remedy = "the operator does not manage this job until an administrator corrects its status"
     return f"{field} is {value}: {wrong}{more}; {remedy}"
 
 

@@ -27,6 +27,8 @@ BACKOFF_SECONDS = (0.5, 30.0)
 CONFLICTS_AT_ONCE = 3
 """Repeated at once; after more of them in a row somebody keeps writing, and a pause lets them finish."""
 UNREADABLE_SECONDS = 300.0
+PASS_TIMEOUT_SECONDS = 240.0
+"""A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
 DECISION_SHARE = 3.0
 """After a decision that took long (a job of thousands of pods) the loop rests this many times as long."""
 
@@ -163,11 +165,13 @@ class Reconciler:
     async def _guarded_pass(self, loop: _Loop) -> tuple[float | None, bool]:
         """Seconds to wait, and whether only a new spec shortens it: after an error other wakes would repeat it."""
         try:
-            wait = await self._pass(loop)
-        except Conflict as conflict:
-            self._metrics.conflict()
-            log.debug("%s: %s", loop.uid, conflict)
-            return await self._refresh(loop), False
+            async with asyncio.timeout(PASS_TIMEOUT_SECONDS):
+                try:
+                    wait = await self._pass(loop)
+                except Conflict as conflict:
+                    self._metrics.conflict()
+                    log.debug("%s: %s", loop.uid, conflict)
+                    return await self._refresh(loop), False
         except LeaseLost:
             self._lease_lost.set()
             return BACKOFF_SECONDS[1], True

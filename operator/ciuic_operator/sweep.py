@@ -59,10 +59,16 @@ class Sweep:
         gone, missed = self._jobs.compare(version, keys)
         self._listed_at = self._clock()
         for uid in gone:
-            self._gone(uid)
+            try:
+                self._gone(uid)
+            except Exception:
+                log.exception("cannot clean up after the deleted job %s", uid)
         for key in missed:
             try:
-                body = await self._read_job(key.namespace, key.name)
+                self._seen(await self._read_job(key.namespace, key.name))
             except NotFound:
                 continue
-            self._seen(body)
+            except KubeError as error:
+                log.warning("%s/%s: cannot read the job: %s", key.namespace, key.name, error)
+            except Exception:
+                log.exception("%s/%s: cannot resync the job", key.namespace, key.name)

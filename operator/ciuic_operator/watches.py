@@ -77,7 +77,7 @@ class Store(Generic[R]):
         before = self._by_uid.pop(uid, None)
         if before is not None:
             self._unlink(before)
-            self._changed(before, None)
+            self._notify(before, None)
 
     def replace(self, records: Collection[R], version: int) -> int:
         """A fresh list. Objects that it lacks are gone, but not those that were created after it was made.
@@ -105,8 +105,14 @@ class Store(Generic[R]):
         self._by_uid[record.uid] = record
         for name, key in self._keys.items():
             self._by_key[name][key(record)][record.uid] = record
-        self._changed(before, record)
+        self._notify(before, record)
         return True
+
+    def _notify(self, before: R | None, after: R | None) -> None:
+        try:
+            self._changed(before, after)
+        except Exception:  # One object must not stop the watch that all jobs depend on.
+            log.exception("cannot handle a change of %.300r", after or before)
 
     def _unlink(self, record: R) -> None:
         for name, key in self._keys.items():
@@ -244,7 +250,7 @@ class Watch(Generic[R]):
     def _parsed(self, raw: msgspec.Raw) -> R | None:
         try:
             return self._parse(raw)
-        except (msgspec.DecodeError, ValueError) as error:
+        except Exception as error:  # noqa: BLE001 - one object must not stop the watch
             if str(error) != self._unreadable:
                 self._unreadable = str(error)
                 log.warning(f"watch of {self.name}: an object can not be read and is left out: {error}")

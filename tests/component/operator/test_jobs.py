@@ -1,13 +1,18 @@
 """The cache of jobs and the minute's sweep: newest version wins, what vanished is retired, a dead stream is noticed."""
 
 import copy
+from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from ciuic_api.reasons import Reason
 from ciuic_operator.errors import NotFound
 from ciuic_operator.jobs import Jobs
 from ciuic_operator.kube import JobKey
+from ciuic_operator.metrics import Metrics
+from ciuic_operator.parse import parse
 from ciuic_operator.sweep import EVERY_SECONDS, Sweep
 from component_bodies import job_body
 
@@ -133,3 +138,27 @@ async def test_a_sweep_that_never_succeeds_grows_old() -> None:
     cluster = Cluster(clock)
     clock.now = EVERY_SECONDS * 2
     assert cluster.sweep.age() == EVERY_SECONDS
+
+
+def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ciuic_operator.jobs.parse", Mock(side_effect=OverflowError("too large")))
+    jobs = Jobs()
+    assert jobs.streamed(job_body("u", 5, status={"attempt": 3}))
+    (parsed,) = jobs.all()
+    assert "too large" in parsed.spec_unreadable and parsed.job.status.attempt == 3
+    assert parsed.job.problems == ((Reason.INVALID_SPEC, parsed.spec_unreadable),)
+
+
+async def test_resync_continues_after_an_error_in_one_job() -> None:
+    cluster = Cluster(Clock())
+    cluster.bodies = {"bad": job_body("bad", 8, "bad", meta={"creationTimestamp": "?"}), "good": job_body("good", 9)}
+    await cluster.sweep.once()
+    assert [parsed.job.uid for parsed in cluster.jobs.all()] == ["good"]
+
+
+def test_metrics_omit_only_the_job_that_cannot_be_exported() -> None:
+    good = parse(job_body(name="good")).job
+    bad = replace(good, name="bad", status=good.status.model_copy(update={"highest_step": 10**400}))
+    metrics = Metrics()
+    metrics.read_from(jobs=lambda: [bad, good], agents=lambda: 0, ages={})
+    assert b'name="good"' in metrics.text() and b'name="bad"' not in metrics.text()

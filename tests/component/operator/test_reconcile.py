@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator import reconcile
+from ciuic_operator import probes, reconcile
 from ciuic_operator.errors import Conflict, LeaseLost, NotFound, Unavailable
 from ciuic_operator.events import Events
 from ciuic_operator.execute import Execute
@@ -284,3 +284,19 @@ async def test_only_a_change_of_reason_is_logged(harness: Harness, caplog: pytes
     said = [line.split(": ")[1] for line in caplog.messages if "attempt" in line]
     assert said == ["Training (attempt 0)", "RankKilled (attempt 0)", "Training (attempt 0)"]
     assert 'deepseekjob_reconciles_total{reason="Training"} 3.0' in harness.metrics.text().decode()
+
+
+async def test_error_after_a_conflict_does_not_end_the_loop(harness: Harness) -> None:
+    harness.results = [Conflict("modified")]
+    harness.live = OverflowError("unexpected")
+    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    await harness.passed(2)
+    assert harness.reconciler.stuck(300.0) == []
+
+
+async def test_slow_pass_is_retried_before_liveness_fails(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert reconcile.PASS_TIMEOUT_SECONDS < probes.SILENT_SECONDS
+    monkeypatch.setattr(reconcile, "PASS_TIMEOUT_SECONDS", 0.01)
+    harness.hold = asyncio.Event()
+    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    await eventually("the pass is retried", lambda: len(harness.passes) >= 2)

@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -290,3 +291,10 @@ async def test_bookmarks_are_progress() -> None:
     lines.put_nowait(bookmark(60))
     await eventually("the bookmark counts", lambda: watch.age() == 0)
     task.cancel()
+
+
+def test_error_in_a_change_handler_does_not_stop_the_store() -> None:
+    changed = Mock(side_effect=[RuntimeError("unexpected"), None])
+    store: Store[PodRecord] = Store({}, changed)
+    store.replace([record("bad", 1), record("good", 2)], 2)
+    assert len(store) == changed.call_count == 2
