@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from .errors import AlreadyExists, OperatorError
@@ -41,12 +42,44 @@ async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetim
         except AlreadyExists:
             found = await kube.get_secret(namespace, secret)
     data: dict[str, Any] = (found or {}).get("data") or {}
+    remedy = "delete it and restart the operator to generate a new CA, or set CIUIC_HUB_CA_SECRET to another Secret"
     if "tls.crt" not in data or "tls.key" not in data:
-        raise OperatorError(
-            f"Secret {namespace}/{secret} holds no tls.crt and tls.key; delete it and restart the operator,"
-            " or name another by CIUIC_HUB_CA_SECRET"
-        )
-    return Pair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
+        raise OperatorError(f"Secret {namespace}/{secret} holds no tls.crt and tls.key; {remedy}")
+    authority = Pair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
+    try:
+        _load_authority(authority, now)
+    except ValueError as error:
+        raise OperatorError(f"Secret {namespace}/{secret} is not a usable CA: {error}; {remedy}") from error
+    return authority
+
+
+def _load_authority(
+    authority: Pair, now: datetime
+) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
+    """Return a CA's certificate and key, or raise ValueError if they cannot sign a server certificate."""
+    try:
+        certificate = x509.load_pem_x509_certificate(authority.certificate_pem)
+        key = serialization.load_pem_private_key(authority.key_pem, password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise ValueError("tls.crt and tls.key must be in unencrypted PEM format") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise ValueError(f"tls.key has type {type(key).__name__}, but only ECDSA and RSA keys are supported")
+    if key.public_key() != certificate.public_key():
+        raise ValueError("tls.key does not match tls.crt")
+    if not any(isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions):
+        raise ValueError("tls.crt is not a CA certificate")
+    if certificate.not_valid_after_utc <= now:
+        raise ValueError(f"tls.crt expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
+    return certificate, key
+
+
+def _build_key_identifier(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+    """Use the CA's own key identifier if it has one: tools derive it in different ways, and it must match."""
+    try:
+        identifier = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        identifier = x509.SubjectKeyIdentifier.from_public_key(issuer.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
 def _as_secret(namespace: str, name: str, pair: Pair) -> JsonObject:
@@ -78,9 +111,7 @@ def make_authority(now: datetime) -> Pair:
 
 def make_server(authority: Pair, host: str, now: datetime) -> Pair:
     """For the name or address that pods are told; it ends with its authority."""
-    issuer = x509.load_pem_x509_certificate(authority.certificate_pem)
-    issuer_key = serialization.load_pem_private_key(authority.key_pem, password=None)
-    assert isinstance(issuer_key, ec.EllipticCurvePrivateKey)
+    issuer, issuer_key = _load_authority(authority, now)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob hub")])
     certificate = (
@@ -90,7 +121,7 @@ def make_server(authority: Pair, host: str, now: datetime) -> Pair:
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectAlternativeName([_alternative_name(host)]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
+        .add_extension(_build_key_identifier(issuer), critical=False)
         .sign(issuer_key, hashes.SHA256())
     )
     return _pair(certificate, key)

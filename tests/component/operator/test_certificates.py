@@ -7,8 +7,11 @@ from typing import Any, cast
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from ciuic_operator.certificates import make_authority, make_server, obtain_authority, server_context
+from ciuic_operator.certificates import Pair, make_authority, make_server, obtain_authority, server_context
 from ciuic_operator.errors import AlreadyExists, OperatorError
 from ciuic_operator.kube import Kube
 
@@ -76,3 +79,40 @@ def test_the_server_certificate_is_for_the_host(host: str) -> None:
     assert certificate.not_valid_after_utc == issuer.not_valid_after_utc
     context = server_context(pair)
     assert context.minimum_version is ssl.TLSVersion.TLSv1_3
+
+
+def encode_key(key: rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+async def load(pair: Pair) -> Pair:
+    data = {"tls.crt": encoded(pair.certificate_pem), "tls.key": encoded(pair.key_pem)}
+    return await obtain_authority(cast(Kube, Secrets({"data": data})), "ns", "ca", NOW)
+
+
+async def test_rsa_authority_signs_the_server_certificate() -> None:
+    key, name = rsa.generate_private_key(65537, 2048), x509.Name.from_rfc4514_string("CN=example")
+    issuer = (
+        x509.CertificateBuilder(name, name, key.public_key(), 1, NOW, NOW + timedelta(days=1))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier(b"custom"), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    authority = await load(Pair(issuer.public_bytes(Encoding.PEM), encode_key(key)))
+    server = x509.load_pem_x509_certificate(make_server(authority, "10.0.0.1", NOW).certificate_pem)
+    server.verify_directly_issued_by(issuer)
+    assert server.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier == b"custom"
+
+
+async def test_unusable_authority_is_rejected_with_cause_and_remedy() -> None:
+    valid = make_authority(NOW)
+    cases = {
+        "PEM format": Pair(b"text", valid.key_pem),
+        "only ECDSA and RSA": Pair(valid.certificate_pem, encode_key(ed25519.Ed25519PrivateKey.generate())),
+        "does not match": Pair(valid.certificate_pem, make_authority(NOW).key_pem),
+        "not a CA certificate": make_server(valid, "10.0.0.1", NOW),
+        "expired on": make_authority(NOW - timedelta(days=4000)),
+    }
+    for cause, pair in cases.items():
+        with pytest.raises(OperatorError, match=f"Secret ns/ca .*{cause}.*; delete it"):
+            await load(pair)
