@@ -230,7 +230,7 @@ def avoid_node(
     """Keep new pods of a job off a node. One that is there trains on until the next restart, and then moves."""
     cluster = clusters.connect(kubeconfig, context, namespace)
     job = cluster.job(name)
-    seen = snapshot(job, cluster.pods(name))
+    seen = snapshot(job, cluster.pods(job))
     if seen.over:
         raise CliError(f"{name} is over ({seen.state}); it makes no new pods")
     if not NODE_NAME.fullmatch(node):
@@ -272,7 +272,7 @@ def chaos(
     seen = snapshot(job, [])
     if seen.over:
         raise CliError(f"{name} is over ({seen.state}); there is nothing to hurt")
-    pod = pod_of(cluster.pods(name), seen, rank)
+    pod = pod_of(cluster.pods(job), seen, rank)
     where = f"rank {rank} (pod {pod['metadata']['name']}, node {pod['spec'].get('nodeName', 'none')})"
     if what.of_pod:
         cluster.delete_pod(pod["metadata"]["name"], evict=what is Chaos.EVICT_POD)
@@ -325,8 +325,7 @@ def _kept_in_store(cluster: Cluster, job: submitting.Json, failure: submitting.J
 
 
 def _kept_in_pods(cluster: Cluster, job: submitting.Json, failure: submitting.Json) -> dict[str, bytes]:
-    name = job["metadata"]["name"]
-    pods = [pod["metadata"]["name"] for pod in cluster.pods(name) if pod["status"].get("phase") == "Running"]
+    pods = [pod["metadata"]["name"] for pod in cluster.pods(job) if pod["status"].get("phase") == "Running"]
     answers = cluster.execute_in(pods, printing(failure.get("attempt", 0)))
     if silent := len(pods) - len(answers):
         _warn(f"{silent} of {len(pods)} pods did not answer")
@@ -415,7 +414,8 @@ def _warn(text: str) -> None:
 
 
 def _look(cluster: Cluster, name: str) -> Snapshot:
-    return snapshot(cluster.job(name), cluster.pods(name))
+    job = cluster.job(name)
+    return snapshot(job, cluster.pods(job))
 
 
 def _show_all(cluster: Cluster) -> None:

@@ -15,7 +15,7 @@ import yaml
 from kubernetes import client, config, stream
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
-from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_RESTART, CONTAINER, LABEL_JOB
+from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_RESTART, CONTAINER, LABEL_INCARNATION, LABEL_JOB, LABEL_JOB_UID
 
 from .errors import CliError, NotFound, Refused, Unreachable
 
@@ -62,9 +62,11 @@ class Cluster:
             self._say_if_not_installed()
             raise
 
-    def pods(self, job: str) -> list[Json]:
-        query = {"labelSelector": f"{LABEL_JOB}={job}"}
-        return list(self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"])
+    def pods(self, job: Json) -> list[Json]:
+        """Return the job's pods, without those of an earlier job of that name or with an unissued incarnation."""
+        query = {"labelSelector": f"{LABEL_JOB}={job['metadata']['name']}"}
+        labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
+        return [pod for pod in labeled if _belongs_to(pod, job)]
 
     def secret(self, name: str) -> dict[str, str]:
         """Its keys, decoded."""
@@ -310,3 +312,10 @@ def _said(error: client.ApiException) -> str:
         return str(json.loads(parts[-1])["message"])
     except (ValueError, KeyError, TypeError):
         return parts[0]
+
+
+def _belongs_to(pod: Json, job: Json) -> bool:
+    labels = pod["metadata"]["labels"]
+    incarnation = labels.get(LABEL_INCARNATION, "")
+    issued = incarnation.isdecimal() and int(incarnation) < (job.get("status") or {}).get("nextIncarnation", 0)
+    return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

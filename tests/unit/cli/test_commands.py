@@ -431,3 +431,16 @@ def test_main_prints_an_error_and_exits_with_1(
 def test_history(monkeypatch: pytest.MonkeyPatch) -> None:
     result = run(monkeypatch, Api(answers("complete")), "history", "tiny")
     assert result.exit_code == 0 and "RankKilled" in result.stdout and "restarts 1 (" in result.stdout
+
+
+@pytest.mark.parametrize(
+    "labels", [{"ciuic.io/job-uid": "earlier-job"}, {"ciuic.io/incarnation": "900"}, {"ciuic.io/incarnation": "x"}]
+)
+def test_pods_that_only_share_the_job_label_are_ignored(
+    labels: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = load("running")
+    genuine, foreign = found["pods"]
+    foreign["metadata"]["labels"] |= labels
+    monkeypatch.setattr(Cluster, "_json", lambda *_: {"items": [genuine, foreign]})
+    assert Cluster(client.ApiClient(client.Configuration()), "x").pods(found["job"]) == [genuine]
