@@ -77,6 +77,7 @@ class OperatorProcess:
     hub_port: int = field(default_factory=lambda: free_ports(1)[0])
     metrics_port: int = field(default_factory=lambda: free_ports(1)[0])
     process: subprocess.Popen[bytes] | None = None
+    entry_point: tuple[str, ...] = ("-m", "ciuic_operator")
 
     @property
     def log(self) -> str:
@@ -99,7 +100,7 @@ class OperatorProcess:
             "CIUIC_POD_UID": "pod-of-the-test",
         }
         with (self.folder / "operator.log").open("ab") as log:
-            command = [sys.executable, "-m", "ciuic_operator"]
+            command = [sys.executable, *self.entry_point]
             self.process = start(command, log, inherited | own | self.environment | environment)
 
     async def start(self, **environment: str) -> None:

@@ -134,7 +134,6 @@ def assemble(
         events=events,
         metrics=metrics,
         persisted=alerts.show,
-        exit_hook=chosen.exit_hook,
     )
     reconciler = Reconciler(
         jobs=jobs,

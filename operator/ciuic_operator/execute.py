@@ -6,12 +6,11 @@ number is used twice however often the operator dies. When the write meets a new
 
 import asyncio
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Literal, Protocol
+from typing import Protocol
 
 from ciuic_api.jobstatus import TERMINAL, JobStatus, State
 from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, SPARE, pod_name, slot_label
@@ -26,7 +25,6 @@ from .metrics import Metrics
 from .model import Action, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Job, Plan, PodBody, World
 from .objects import PodRecord
 from .obstacles import Obstacles
-from .settings import ExitHook
 from .watches import Store
 
 log = logging.getLogger(__name__)
@@ -40,7 +38,6 @@ CREATED_AT_ONCE = 32
 """Pods, of all jobs: half of the calls that may be under way are left for everything else."""
 CREATING_SECONDS = 30.0
 """Of one pass. What is left comes with the next one, behind what others wait for: a webhook may take that long for each pod."""
-HOOK_EXIT_CODE = 86
 
 PROGRESS_FIELDS = (
     "message",
@@ -101,8 +98,6 @@ class Execute:
         events: Events,
         metrics: Metrics,
         persisted: Callable[[Job], None],
-        exit_hook: ExitHook | None = None,
-        end_process: Callable[[int], None] = os._exit,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._kube = kube
@@ -116,8 +111,6 @@ class Execute:
         self._metrics = metrics
         self._persisted = persisted
         """Told of each job as it is in the API server; the same may come again."""
-        self._exit_hook = exit_hook
-        self._end_process = end_process
         self._clock = clock
         self._creating = FairSemaphore(CREATED_AT_ONCE)
         self._running: set[str] = set()
@@ -136,14 +129,11 @@ class Execute:
         write = changed and due_in <= 0
         if write:
             await self._write(job, version, plan.status)
-            self._maybe_exit("after-persist", job.status, plan.status)
         elif any(isinstance(action, CreatePod) for action in plan.actions):
             await self._confirm(job)
         # Before the actions: thousands of pods take a while, and nobody needs to wait for them to end old ranks.
         self._publish(job.uid, plan.directives)
         errors = await self._act(job, plan.actions)
-        if write:
-            self._maybe_exit("after-act", job.status, plan.status)
         if errors:
             raise errors[0]
         if changed and not write:
@@ -294,19 +284,6 @@ class Execute:
             await self._kube.delete_job(job.namespace, job.name, job.uid)
         except (NotFound, Conflict) as error:
             log.debug("%s/%s is gone already: %s", job.namespace, job.name, error)
-
-    def _maybe_exit(self, point: Literal["after-persist", "after-act"], before: JobStatus, after: JobStatus) -> None:
-        """The test hook of settings.ExitHook."""
-        hook = self._exit_hook
-        if hook is None or hook.point != point:
-            return
-        numbers = {
-            "attempt": (before.attempt, after.attempt),
-            "nextIncarnation": (before.next_incarnation, after.next_incarnation),
-        }
-        if hook.due(*numbers[hook.field]):
-            log.warning("ending the process %s, as CIUIC_TEST_EXIT_AT asks", point)
-            self._end_process(HOOK_EXIT_CODE)
 
 
 def is_transition(before: JobStatus, after: JobStatus) -> bool:

@@ -4,7 +4,6 @@ import logging
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
 
 from ciuic_api.jobstatus import MAX_CORRELATED_BACKOFF_SECONDS
 from ciuic_api.protocol import PATH
@@ -18,24 +17,6 @@ LEASE_NAME = "deepseekjob-operator"
 
 class SettingsError(ValueError):
     """An environment variable that cannot be used; the message names it, its value and the remedy."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class ExitHook:
-    """A test hook: the process ends itself at a point where a crash is most dangerous. Never set in production.
-
-    `CIUIC_TEST_EXIT_AT=<point>[:<field>:<number>]` with point `after-persist` (the status is written, nothing is done
-    yet) or `after-act` (all is done, the next write is not made), and field `attempt` or `nextIncarnation`. It fires
-    when a write raises that field to the number or beyond; without field and number at each new attempt. Both fields
-    only grow, so a restarted process passes the point that it ended at.
-    """
-
-    point: Literal["after-persist", "after-act"]
-    field: Literal["attempt", "nextIncarnation"] = "attempt"
-    number: int | None = None
-
-    def due(self, before: int, after: int) -> bool:
-        return before < after if self.number is None else before < self.number <= after
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +47,6 @@ class Settings:
     """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
     chaos_allowed: bool = False
     """Of CIUIC_CHAOS_ALLOWED: whether ranks of new pods may be hurt on purpose."""
-    exit_hook: ExitHook | None = None
-    """Of CIUIC_TEST_EXIT_AT."""
 
     @property
     def release(self) -> str:
@@ -109,7 +88,6 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
             environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
         ),
         chaos_allowed=_switch(environ, "CIUIC_CHAOS_ALLOWED"),
-        exit_hook=_exit_hook(environ.get("CIUIC_TEST_EXIT_AT", "")),
     )
 
 
@@ -148,18 +126,3 @@ def _receivers(text: str) -> tuple[Receiver, ...]:
         raise SettingsError(
             f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; write a JSON list of {{name, type, language}}: {error}"
         ) from error
-
-
-def _exit_hook(text: str) -> ExitHook | None:
-    if not text:
-        return None
-    found = re.fullmatch(r"(after-persist|after-act)(?::(attempt|nextIncarnation):([0-9]+))?", text)
-    if found is None:
-        raise SettingsError(
-            f"CIUIC_TEST_EXIT_AT is {text!r}; write after-persist or after-act, with :attempt:<n> or :nextIncarnation:<n>"
-        )
-    point: Literal["after-persist", "after-act"] = "after-persist" if found[1] == "after-persist" else "after-act"
-    if found[2] is None:
-        return ExitHook(point=point)
-    field: Literal["attempt", "nextIncarnation"] = "attempt" if found[2] == "attempt" else "nextIncarnation"
-    return ExitHook(point=point, field=field, number=int(found[3]))

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -141,9 +142,19 @@ class Operator:
         else:
             self.wait()
 
-    def environment(self, *entries: str) -> None:
-        """Set (`NAME=value`) or remove (`NAME-`) environment variables; the deployment restarts."""
-        self.kubectl("set", "env", f"deployment/{RELEASE}", *self.where, *entries)
+    @contextmanager
+    def crash_at(self, point: str, field: str, value: int) -> Iterator[None]:
+        """Run the operator through `crashing_operator.py` for the duration of the context."""
+        source = (ROOT / "tests/crashing_operator.py").read_text()
+        self._set_command(["python", "-c", source, point, field, str(value)])
+        try:
+            yield
+        finally:
+            self._set_command([])
+
+    def _set_command(self, command: list[str]) -> None:
+        patch = [{"op": "add", "path": "/spec/template/spec/containers/0/command", "value": command}]
+        self.kubectl("patch", f"deployment/{RELEASE}", *self.where, "--type=json", "-p", json.dumps(patch))
         self.wait()
 
     def logs(self, *arguments: str) -> str:

@@ -28,8 +28,7 @@ def test_killed_around_an_attempt(point: str, apply: Apply, operator: Operator) 
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
     before = job.uids()
-    operator.environment(f"CIUIC_TEST_EXIT_AT={point}:attempt:2")
-    try:
+    with operator.crash_at(point, "attempt", 2):
         job.signal_ranks(1)
         job.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running")
         count = ("-o", "jsonpath={.items[*].status.containerStatuses[0].restartCount}")
@@ -37,8 +36,6 @@ def test_killed_around_an_attempt(point: str, apply: Apply, operator: Operator) 
             "the kubelet says that the hook ended the operator",
             lambda: any(map(int, operator.kubectl("get", "pods", *operator.where, *count).stdout.split())),
         )
-    finally:
-        operator.environment("CIUIC_TEST_EXIT_AT-")
     status = job.status()
     assert status["attempt"] == 2 and status["restarts"]["total"] == 1 and job.uids() == before
     logs = job.kubectl("logs", job.pod_name(0), "-n", job.namespace).stdout
@@ -47,12 +44,9 @@ def test_killed_around_an_attempt(point: str, apply: Apply, operator: Operator) 
 
 @pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.soak), "after-act"])
 def test_killed_around_the_creation_of_pods(point: str, apply: Apply, operator: Operator) -> None:
-    operator.environment(f"CIUIC_TEST_EXIT_AT={point}:nextIncarnation:2")
-    try:
+    with operator.crash_at(point, "next_incarnation", 2):
         job = apply(script("loop", ENDLESS))
         job.wait_state("Running")
-    finally:
-        operator.environment("CIUIC_TEST_EXIT_AT-")
     names = pods_ever(job)
     assert len(names) == len(set(names)) and len(job.pods()) == 2
     assert job.status()["attempt"] == 1

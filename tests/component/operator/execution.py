@@ -13,22 +13,17 @@ from ciuic_api.protocol import Directive
 from ciuic_api.reasons import Reason
 from ciuic_operator.errors import AlreadyExists, Conflict, NotFound
 from ciuic_operator.events import Events
-from ciuic_operator.execute import HOOK_EXIT_CODE, Execute
+from ciuic_operator.execute import Execute
 from ciuic_operator.jobs import Jobs
 from ciuic_operator.metrics import Metrics
 from ciuic_operator.model import Action, Job, Plan, World
 from ciuic_operator.objects import PodRecord, pod_record
 from ciuic_operator.obstacles import Obstacles
-from ciuic_operator.settings import ExitHook
 from ciuic_operator.watches import Store
 from component_bodies import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 DIRECTIVE = Directive(attempt=1, run=True, slot=0)
-
-
-class Exited(BaseException):
-    """The process has ended itself."""
 
 
 @dataclass
@@ -57,7 +52,7 @@ class Cluster:
 
         self.sender = Events(self.create_event, lambda: NOW, lambda: self.now)
 
-    def execute(self, hook: ExitHook | None = None) -> Execute:
+    def execute(self) -> Execute:
         made = Execute(
             kube=self,
             jobs=self.jobs,
@@ -68,8 +63,6 @@ class Cluster:
             events=self.sender,
             metrics=self.metrics,
             persisted=self.shown.append,
-            exit_hook=hook,
-            end_process=self.end_process,
             clock=lambda: self.now,
         )
         self.now += 100  # the process has been running for a while
@@ -132,10 +125,6 @@ class Cluster:
     def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
         self.done.append("publish")
         self.published[job_uid] = directives
-
-    def end_process(self, code: int) -> None:
-        assert code == HOOK_EXIT_CODE
-        raise Exited
 
     @property
     def world(self) -> World:

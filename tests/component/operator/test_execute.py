@@ -16,10 +16,9 @@ from ciuic_operator.errors import AlreadyExists, Conflict, Forbidden, Invalid, K
 from ciuic_operator.execute import CREATED_AT_ONCE, CREATING_SECONDS, PROGRESS_SECONDS, TRANSITION_SECONDS
 from ciuic_operator.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Plan
 from ciuic_operator.objects import PodRecord, pod_record
-from ciuic_operator.settings import ExitHook
 from component_bodies import job_body, pod_body
 
-from .execution import Cluster, Exited, plan
+from .execution import Cluster, plan
 
 
 async def test_persist_comes_first() -> None:
@@ -326,33 +325,6 @@ class TestCoalescing:
         assert await cluster.carry_out(same, world=silent) == 30.0
         ended = replace(same, status=JobStatus(state=State.COMPLETE))
         assert await cluster.carry_out(ended, world=world) == 30.0
-
-
-class TestExitHook:
-    async def test_after_persist(self) -> None:
-        cluster = Cluster()
-        hook = ExitHook(point="after-persist")
-        with pytest.raises(Exited):
-            await cluster.carry_out(
-                plan(CreatePod(slot=0, incarnation=0), urgent=True, attempt=1), cluster.execute(hook)
-            )
-        assert cluster.done == ["write status"]
-        await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, attempt=1), cluster.execute(hook))
-        assert "publish" in cluster.done, "the next life passes the point"
-
-    async def test_after_act(self) -> None:
-        cluster = Cluster()
-        hook = ExitHook(point="after-act", field="nextIncarnation", number=2)
-        one, two = CreatePod(slot=0, incarnation=0), CreatePod(slot=1, incarnation=1)
-        await cluster.carry_out(plan(one, urgent=True, next_incarnation=1), cluster.execute(hook))
-        with pytest.raises(Exited):
-            await cluster.carry_out(plan(two, urgent=True, next_incarnation=2), cluster.execute(hook))
-        assert cluster.done[-2:] == ["publish", "create tiny-1-1"]
-
-    async def test_unset_it_does_nothing(self) -> None:
-        cluster = Cluster()
-        await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, attempt=1, next_incarnation=1))
-        assert cluster.done == ["write status", "publish", "create tiny-0-0"]
 
 
 async def test_alerts_are_shown_what_is_persisted_and_nothing_else() -> None:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+import crashing_operator
 from api_server import ApiServer
 from chat_server import Reply, chat_server
 from ciuic_api.protocol import AgentState
-from ciuic_operator.execute import HOOK_EXIT_CODE
 from live_job import LiveJob
 from operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
 from waiting import eventually
@@ -155,12 +155,13 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
 
 @pytest.mark.parametrize("point", ["after-persist", "after-act"])
 async def test_ended_around_the_creation_of_pods(operator: OperatorProcess, job: LiveJob, point: str) -> None:
-    await operator.start(CIUIC_TEST_EXIT_AT=f"{point}:nextIncarnation:2")
+    operator.entry_point = (crashing_operator.__file__, point, "next_incarnation", "2")
+    await operator.start()
     job.apply()
-    assert await operator.ended() == HOOK_EXIT_CODE
+    assert await operator.ended() == crashing_operator.CRASH_EXIT_CODE
     assert job.status()["nextIncarnation"] == 2
     assert set(job.pods()) == (set() if point == "after-persist" else {"tiny-0-0", "tiny-1-1"})
-    await operator.start(CIUIC_TEST_EXIT_AT=f"{point}:nextIncarnation:2")
+    await operator.start()
     if point == "after-persist":
         await job.has_pods("tiny-0-2", "tiny-1-3")
     job.connect()
@@ -172,15 +173,15 @@ async def test_ended_around_the_creation_of_pods(operator: OperatorProcess, job:
 
 @pytest.mark.parametrize("point", ["after-persist", "after-act"])
 async def test_ended_around_a_new_attempt(operator: OperatorProcess, job: LiveJob, point: str) -> None:
-    hook = {"CIUIC_TEST_EXIT_AT": f"{point}:attempt:2"}
-    await operator.start(**hook)
+    operator.entry_point = (crashing_operator.__file__, point, "attempt", "2")
+    await operator.start()
     await job.runs()
     job.agents["tiny-1-1"].lose_rank()
-    assert await operator.ended() == HOOK_EXIT_CODE
+    assert await operator.ended() == crashing_operator.CRASH_EXIT_CODE
     assert job.status()["attempt"] == 2
     if point == "after-persist":
         assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.told)
-    await operator.start(**hook)
+    await operator.start()
     status = await job.has("attempt 2 runs", state="Running", attempt=2)
     assert status["restarts"]["total"] == 1 and status["nextIncarnation"] == 2
     for agent in job.agents.values():

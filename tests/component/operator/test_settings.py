@@ -2,12 +2,12 @@
 
 import pytest
 
-from ciuic_operator.settings import ExitHook, Settings, SettingsError, from_environment
+from ciuic_operator.settings import Settings, SettingsError, from_environment
 
 
 def test_an_empty_environment_has_all_defaults() -> None:
     assert from_environment({}) == Settings()
-    assert from_environment({"CIUIC_HUB_PORT": "", "CIUIC_TEST_EXIT_AT": ""}) == Settings()
+    assert from_environment({"CIUIC_HUB_PORT": ""}) == Settings()
 
 
 def test_everything_can_be_said() -> None:
@@ -50,28 +50,9 @@ def test_everything_can_be_said() -> None:
         ("CIUIC_LEASE_SECONDS", "-30"),
         ("CIUIC_LOG_LEVEL", "LOUD"),
         ("CIUIC_ALERT_RECEIVERS", "oncall"),
-        ("CIUIC_TEST_EXIT_AT", "sometimes"),
-        ("CIUIC_TEST_EXIT_AT", "after-act:attempt"),
-        ("CIUIC_TEST_EXIT_AT", "after-act:step:4"),
     ],
 )
 def test_a_mistake_names_variable_value_and_remedy(name: str, value: str) -> None:
     with pytest.raises(SettingsError, match=f"^{name} is '?{value}'?; write ") as mistake:
         from_environment({name: value})
     assert len(str(mistake.value)) < 200
-
-
-@pytest.mark.parametrize(
-    ("text", "before", "after", "due"),
-    [
-        ("after-persist", 1, 2, True),
-        ("after-persist", 2, 2, False),
-        ("after-persist:attempt:2", 1, 2, True),
-        ("after-persist:attempt:2", 2, 3, False),
-        ("after-persist:attempt:2", 0, 1, False),
-        ("after-act:nextIncarnation:3", 2, 6, True),
-    ],
-)
-def test_the_exit_hook_fires_once(text: str, before: int, after: int, due: bool) -> None:
-    hook = from_environment({"CIUIC_TEST_EXIT_AT": text}).exit_hook
-    assert isinstance(hook, ExitHook) and hook.due(before, after) is due
