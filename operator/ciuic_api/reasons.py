@@ -14,10 +14,10 @@ class Reason(enum.StrEnum):
     meaning: str
 
     @staticmethod
-    @functools.cache  # a pass of the planner asks ten times
+    @functools.lru_cache  # a pass of the planner asks ten times
     def named(text: str) -> "Reason":
-        """The reason that a status holds."""
-        return next(reason for reason in Reason if reason == text)
+        """Return the reason with this name, or UNKNOWN if another operator version wrote it."""
+        return next((reason for reason in Reason if reason == text), Reason.UNKNOWN)
 
     INVALID_SPEC = "InvalidSpec", "The spec cannot be run as it is; the message names the field and the remedy."
     WATCHDOG_CONTRADICTION = (
@@ -200,6 +200,7 @@ class Reason(enum.StrEnum):
     SUSPENDING = "Suspending", "A last checkpoint is written and uploaded, then the pods go."
     SUSPENDED = "Suspended", "Set runPolicy.suspend to false to go on."
     RESUMED = "Resumed", "The job goes on after a suspension."
+    UNKNOWN = "Unknown", "The status has a reason that this operator version does not recognize; see the message."
     COMPLETED = "Completed", "All ranks ended well and the last checkpoint is safe."
 
 

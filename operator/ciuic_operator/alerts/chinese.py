@@ -146,6 +146,7 @@ CHINESE = Words(
         Reason.SUSPENDING: "正在写入并上传最后一个检查点，随后 Pod 退出",
         Reason.SUSPENDED: "把 runPolicy.suspend 设为 false 即可继续",
         Reason.RESUMED: "任务在暂停之后继续",
+        Reason.UNKNOWN: "当前版本的 Operator 无法识别状态中的原因，请查看详细信息",
         Reason.COMPLETED: "所有训练进程正常结束，最后的检查点已保存",
     },
     first={

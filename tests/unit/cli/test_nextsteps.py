@@ -19,7 +19,7 @@ WAITING = {
 
 def test_every_reason_is_either_waited_for_or_has_its_step() -> None:
     """A new reason must be thought about here."""
-    assert set(QUIET) == WAITING
+    assert set(QUIET) == WAITING | {Reason.UNKNOWN}
 
 
 @pytest.mark.parametrize("reason", STEPS)

@@ -224,3 +224,7 @@ def test_pod_phases() -> None:
     assert phase(phase="Pending", conditions=[{"type": "PodScheduled", "status": "False"}]) == "Unschedulable"
     state = {"terminated": {"reason": "OOMKilled"}}
     assert phase(phase="Running", containerStatuses=[{"name": "trainer", "state": state}]) == "OOMKilled"
+
+
+def test_unknown_reason_is_shown_as_it_is() -> None:
+    assert "NewName" in shown(recorded("crash-loop", reason="NewName"))
