@@ -41,37 +41,56 @@ def in_state(
         status, state=state, state_since=since, reason=str(reason), message=message, observed_generation=generation
     )
     verdicts = {
-        ConditionKind.ADMITTED: reason not in (Reason.INVALID_SPEC, Reason.WATCHDOG_CONTRADICTION),
         ConditionKind.RUNNING: state is State.RUNNING,
         ConditionKind.RESTARTING: state is State.RESTARTING,
         ConditionKind.SUSPENDED: state is State.SUSPENDED,
         ConditionKind.COMPLETE: state is State.COMPLETE,
         ConditionKind.FAILED: state is State.FAILED,
     }
+    current = {condition.type: (condition.status, condition.reason) for condition in status.conditions}
     for kind, holds in verdicts.items():
-        status = with_condition(status, kind, holds, str(reason), message, now)
+        # Messages contain counters. Following each change would turn every progress update into an immediate write.
+        if current.get(kind) != (str(holds), reason):
+            status = set_condition(status, kind, holds, str(reason), message if holds else "", now)
     return status
 
 
 def with_condition(
-    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **place: Any
+    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
 ) -> JobStatus:
-    """Reason and message of a condition are those of its last transition: a healthy tick changes nothing."""
-    value = "True" if holds else "False"
-    previous = next((c for c in status.conditions if c.type == kind), None)
-    if previous is not None and previous.status == value:
+    """Set a condition only if its value changes, so that it keeps the reason and message of its last transition."""
+    if any(condition.type == kind and condition.status == str(holds) for condition in status.conditions):
         return status
-    condition = Condition(
+    return set_condition(status, kind, holds, reason, message if holds else "", now, **details)
+
+
+def set_condition(
+    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
+) -> JobStatus:
+    """Replace a condition. Its lastTransitionTime is kept unless its value changes."""
+    conditions = {condition.type: condition for condition in status.conditions}
+    previous = conditions.get(kind)
+    since = timestamp(now)
+    if previous is not None and previous.status == str(holds):
+        since = previous.last_transition_time
+    conditions[kind] = Condition(
         type=str(kind),
-        status=value,
+        status=str(holds),
         reason=reason,
-        message=message[:MESSAGE_MAX] if holds else "",
-        **place,
-        last_transition_time=timestamp(now),
+        message=message[:MESSAGE_MAX],
+        **details,
+        last_transition_time=since,
         observed_generation=status.observed_generation,
     )
-    others = tuple(c for c in status.conditions if c.type != kind)
-    return changed(status, conditions=tuple(sorted((*others, condition), key=lambda c: c.type)))
+    return changed(status, conditions=tuple(conditions[name] for name in sorted(conditions)))
+
+
+def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
+    """Mark the status and all its conditions as current. `kubectl wait` ignores conditions of an older generation."""
+    conditions = status.conditions
+    if any(condition.observed_generation != generation for condition in conditions):
+        conditions = tuple(condition.model_copy(update={"observed_generation": generation}) for condition in conditions)
+    return changed(status, observed_generation=generation, conditions=conditions)
 
 
 def held(status: JobStatus, kind: str) -> Condition | None:

@@ -64,5 +64,9 @@ def plan(world: World) -> Plan:
     decided = next(answer for rule in RULES if (answer := rule(seen)) is not None)
     if world.job.deleting:
         return decided
-    decided = accounting.accounted(world, with_warnings(world, spares.kept(seen, progress.speed_of_now(decided))))
+    decided = progress.speed_of_now(decided)
+    decided = spares.kept(seen, decided)
+    decided = admission.update_admitted_condition(seen, decided)
+    decided = with_warnings(world, decided)
+    decided = accounting.accounted(world, decided)
     return replace(decided, directives=directives(seen, decided.status))

@@ -3,12 +3,13 @@
 from dataclasses import replace
 
 from ciuic_api import memory_estimate
+from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import State
 from ciuic_api.reasons import Reason
 
 from ..manifests import memory_tier_problem
 from ..model import Plan, World
-from ..status import changed
+from ..status import changed, set_condition, with_condition
 from .plans import say
 
 NO_PATH = (
@@ -19,7 +20,28 @@ NO_PATH = (
 
 
 def impossible(world: World) -> Plan | None:
-    """Only before anything runs: a job that trains is never stopped because its labels no longer make sense."""
+    """Keep a job Pending while its spec cannot run."""
+    refusal = _find_refusal(world)
+    if refusal is None:
+        return None
+    reason, message = refusal
+    plan = say(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
+    return replace(plan, status=changed(plan.status, started_at=None))  # Deadlines start once the job can run.
+
+
+def update_admitted_condition(world: World, plan: Plan) -> Plan:
+    """Report in the Admitted condition whether the spec can run. This also covers jobs that are created suspended."""
+    refusal = _find_refusal(world)
+    if refusal is None:
+        status = with_condition(plan.status, ConditionKind.ADMITTED, True, "Valid", "", world.now)
+    else:
+        reason, message = refusal
+        status = set_condition(plan.status, ConditionKind.ADMITTED, False, reason, message, world.now)
+    return replace(plan, status=status)
+
+
+def _find_refusal(world: World) -> tuple[Reason, str] | None:
+    """Return the first problem that prevents the job from starting. A job that has started is never refused."""
     job, status = world.job, world.job.status
     if status.attempt > 0 or world.pods:
         return None
@@ -32,8 +54,4 @@ def impossible(world: World) -> Plan | None:
     if job.spec.training is not None:
         too_large = memory_estimate.too_large(job.spec.training.resolved(), job.spec.world_size)
         problems = (*problems, (Reason.INVALID_SPEC, too_large)) if too_large is not None else problems
-    if not problems:
-        return None
-    reason, message = problems[0]
-    plan = say(world, status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
-    return replace(plan, status=changed(plan.status, started_at=None))  # its deadlines count from when it can run
+    return next(iter(problems), None)

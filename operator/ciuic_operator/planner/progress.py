@@ -15,7 +15,15 @@ from ..deadlines import learned, pace_key
 from ..health import JUDGED
 from ..model import RECONNECT_SECONDS, Plan, World
 from ..silence import seconds_to_silence, unheard_pods
-from ..status import MESSAGE_MAX, changed, held, seconds_since, timestamp, with_condition
+from ..status import (
+    changed,
+    held,
+    seconds_since,
+    set_condition,
+    set_observed_generation,
+    timestamp,
+    with_condition,
+)
 from .failing import PROVEN_SECONDS
 from .hanging import may_last, place_of, seconds_to_limit
 from .ladder import with_avoided
@@ -33,7 +41,7 @@ def observed(world: World) -> JobStatus:
     status, reports = with_avoided(world), world.reports
     connected = sum(agent.connected for agent in world.heard.values())
     ready = f"{connected}/{world.job.spec.nodes}"
-    status = changed(status, ready=ready, observed_generation=world.job.generation)
+    status = set_observed_generation(changed(status, ready=ready), world.job.generation)
     if not status.released:
         status = changed(status, restart_asked=world.job.restart_asked)  # the ranks to come run anew anyhow
     now_running = world.running
@@ -87,12 +95,11 @@ def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tupl
 
 
 def _with_uploads(status: JobStatus, reason: str, message: str, now: datetime) -> JobStatus:
-    """Slow uploads may turn out to fail: then the condition says why, and holds since it began."""
-    slow = next((one for one in status.conditions if one.reason == "UploadsSlow"), None)
-    if slow is None or reason != "UploadsFail":
-        return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != "UploadsWork", reason, message, now)
-    failing = slow.model_copy(update={"reason": reason, "message": message[:MESSAGE_MAX]})
-    return changed(status, conditions=tuple(failing if one is slow else one for one in status.conditions))
+    """Update the CheckpointStale condition. If slow uploads start to fail, it gets the new reason and message."""
+    stale = held(status, ConditionKind.CHECKPOINT_STALE)
+    if stale is not None and stale.reason == "UploadsSlow" and reason == "UploadsFail":
+        return set_condition(status, ConditionKind.CHECKPOINT_STALE, True, reason, message, now)
+    return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != "UploadsWork", reason, message, now)
 
 
 def _with_metrics(status: JobStatus, first: Report, total: int | None) -> JobStatus:

@@ -65,6 +65,11 @@ async def test_a_restart_changes_nothing(operator: OperatorProcess, job: LiveJob
     for name, agent in job.agents.items():
         assert agent.state is AgentState.RUNNING
         assert all(directive.run and directive.attempt == 1 for directive in agent.told[told[name] :])
+    # kubectl only accepts conditions of the current generation.
+    edit = '{"spec": {"runPolicy": {"activeDeadlineSeconds": 86400}}}'
+    await asyncio.to_thread(job.kubectl, "patch", "dsj/tiny", "--type=merge", "-p", edit)
+    await job.has("the spec edit is observed", observedGeneration=2)
+    await asyncio.to_thread(job.kubectl, "wait", "dsj/tiny", "--for=condition=Running", "--timeout=30s")
     await job.stop_agents()
 
 
