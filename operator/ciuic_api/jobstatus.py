@@ -3,14 +3,13 @@
 import enum
 from typing import Annotated
 
-from pydantic import Field
-
 from .accounts import Account, Stages
-from .schema import Schema
+from .schema import Schema, Truncated
 
 LINEAGE_KEPT, LEDGER_KEPT, QUARANTINE_KEPT, SKIPS_KEPT = 16, 8, 8, 8
 AVOIDED_KEPT, GOING_KEPT = 8, 24
 """Entries of the status' lists: the API server refuses a whole status for one too many."""
+MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
 
 
 class State(enum.StrEnum):
@@ -57,7 +56,7 @@ class LineageLink(Schema):
     attempt: int
     parent: int | None = None
     restored: CheckpointRef | None = None
-    skips: Annotated[tuple[SkippedSamples, ...], Field(max_length=SKIPS_KEPT)] = ()
+    skips: Annotated[tuple[SkippedSamples, ...], Truncated(SKIPS_KEPT)] = ()
     """What it was told to leave out."""
 
 
@@ -72,7 +71,7 @@ class RollbackWanted(Schema):
 class Quarantined(Schema):
     step: int
     attempt: int
-    why: Annotated[str, Field(max_length=512)]
+    why: Annotated[str, Truncated(512)]
 
 
 class RestartCounts(Schema):
@@ -90,7 +89,7 @@ class Failure(Schema):
     """The newest failure, as a person wants it told."""
 
     reason: str
-    message: Annotated[str, Field(max_length=2048)]
+    message: Annotated[str, Truncated(MESSAGE_MAX)]
     slot: int | None = None
     rank: int | None = None
     node: str | None = None
@@ -98,7 +97,7 @@ class Failure(Schema):
     """When it was seen."""
     attempt: int = 0
     """The attempt that failed."""
-    evidence: Annotated[str | None, Field(max_length=1280)] = None
+    evidence: Annotated[str | None, Truncated(1280)] = None
     """Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot."""
     detected_seconds: int | None = None
     """From the failure to seeing it."""
@@ -112,7 +111,7 @@ class LedgerEntry(Schema):
     at: str
     """When it was seen."""
     reason: str
-    fingerprint: str
+    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
     counted: bool
     """False for disruptions, which are free."""
     site: bool = False
@@ -140,7 +139,7 @@ class LedgerEntry(Schema):
     """The ranks had moved on before they were ended: there was no need."""
     recovered: bool = False
     """A step was completed again. Stays false where the next failure, or a suspension, cut the recovery short."""
-    evidence: Annotated[str | None, Field(max_length=1280)] = None
+    evidence: Annotated[str | None, Truncated(1280)] = None
     """Where it is kept, once another failure has taken the place of this one in `lastFailure`."""
 
 
@@ -150,7 +149,7 @@ class Pause(Schema):
     since: str | None = None
     until: str
     """RFC 3339."""
-    why: Annotated[str, Field(max_length=256)]
+    why: Annotated[str, Truncated(256)]
     free: bool = False
     """Many jobs failed at once: the failure is not counted."""
     again: bool = False
@@ -176,7 +175,7 @@ class AvoidedNode(Schema):
     """A node that the job's pods keep off: ranks failed there, or it is about to go."""
 
     node: str
-    why: Annotated[str, Field(max_length=128)]
+    why: Annotated[str, Truncated(128)]
     until: str
     """RFC 3339; from then on it is like any other."""
     required: bool = True
@@ -218,12 +217,12 @@ class Condition(Schema):
     type: str
     status: str
     reason: str
-    message: Annotated[str, Field(max_length=2048)] = ""
+    message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     slot: int | None = None
     """Where it is so, of several places the first; absent: of the whole job."""
     rank: int | None = None
     node: str | None = None
-    evidence: Annotated[str | None, Field(max_length=1280)] = None
+    evidence: Annotated[str | None, Truncated(1280)] = None
     """Of ranks that stand still: where their stacks are kept."""
     last_transition_time: str
     observed_generation: int = 0
@@ -235,7 +234,7 @@ class JobStatus(Schema):
     state_since: str | None = None
     """When `state` last changed."""
     reason: str = ""
-    message: Annotated[str, Field(max_length=2048)] = ""
+    message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     attempt: int = 0
     """Life of the whole process group that is directed now; only grows within the run."""
     released: bool = False
@@ -244,14 +243,14 @@ class JobStatus(Schema):
     """The attempt whose checkpoints this one continues."""
     restored: CheckpointRef | None = None
     """What `attempt` started from; absent: step 0."""
-    lineage: Annotated[tuple[LineageLink, ...], Field(max_length=LINEAGE_KEPT)] = ()
+    lineage: Annotated[tuple[LineageLink, ...], Truncated(LINEAGE_KEPT)] = ()
     """Newest links of the chain of attempts that were released; older ones are in S3."""
     rollback: RollbackWanted | None = None
     rollbacks: int = 0
     """How often the job went back to an older checkpoint because the model's numbers went wrong."""
     skipped_steps: int = 0
     """Completed steps on the lineage whose update was not applied."""
-    quarantined: Annotated[tuple[Quarantined, ...], Field(max_length=QUARANTINE_KEPT)] = ()
+    quarantined: Annotated[tuple[Quarantined, ...], Truncated(QUARANTINE_KEPT)] = ()
     """Checkpoints that could not be restored, and are not used again."""
     next_incarnation: int = 0
     """Number of the next pod. Persisted before the pod is created."""
@@ -276,7 +275,7 @@ class JobStatus(Schema):
     last_committed: CheckpointSeen | None = None
     """Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts at step 0."""
     last_failure: Failure | None = None
-    ledger: Annotated[tuple[LedgerEntry, ...], Field(max_length=LEDGER_KEPT)] = ()
+    ledger: Annotated[tuple[LedgerEntry, ...], Truncated(LEDGER_KEPT)] = ()
     """The newest failures, oldest first; `kubectl deepseek history` shows them."""
     account: Account | None = None
     """What ETTR is reckoned from. Of the built-in trainer only: the steps of a script are not known."""
@@ -290,9 +289,9 @@ class JobStatus(Schema):
     correlated_failure: CorrelatedFailure | None = None
     pause: Pause | None = None
     """While it is set, what failed waits for its restart."""
-    avoided: Annotated[tuple[AvoidedNode, ...], Field(max_length=AVOIDED_KEPT + GOING_KEPT)] = ()
+    avoided: Annotated[tuple[AvoidedNode, ...], Truncated(AVOIDED_KEPT + GOING_KEPT)] = ()
     """Nodes that pods keep off after failures there; those of the annotation ciuic.io/avoid-nodes are beside it."""
-    paces: Annotated[tuple[Pace, ...], Field(max_length=16)] = ()
+    paces: Annotated[tuple[Pace, ...], Truncated(16)] = ()
     """What deadlines are computed from."""
     paces_of: str = ""
     """Digest of what the paces belong to: another model, world or image has others."""
@@ -301,10 +300,10 @@ class JobStatus(Schema):
     """Of the newest evidence that agents were asked for."""
     evidence_since: str | None = None
     """Since when agents are asked for it, because no rank moves."""
-    restart_asked: Annotated[str, Field(max_length=64)] = ""
+    restart_asked: Annotated[str, Truncated(64)] = ""
     """Value of the annotation ciuic.io/restart-asked that ranks were restarted for, or had not run yet for."""
     pod_template_hash: str | None = None
     """Of podTemplate and image when the attempt's pods were first created."""
     started_at: str | None = None
     finished_at: str | None = None
-    conditions: Annotated[tuple[Condition, ...], Field(max_length=24)] = ()
+    conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()

@@ -2,9 +2,10 @@
 
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Annotated, Any, cast
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler
 from pydantic.alias_generators import to_camel
 
 
@@ -16,6 +17,17 @@ class Schema(BaseModel):
     def to_json(self) -> dict[str, Any]:
         """As the API server holds it: camelCase, absent fields left out."""
         return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+@dataclass(frozen=True)
+class Truncated:
+    """Marks a string or list in the status that is cut to `length` before it is written, instead of being rejected."""
+
+    length: int
+
+    def __get_pydantic_json_schema__(self, schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:
+        node = handler(schema)
+        return node | {"maxItems" if node.get("type") == "array" else "maxLength": self.length}
 
 
 def cel(rule: str, message: str, field_path: str | None = None) -> dict[str, str]:

@@ -1,14 +1,12 @@
 """Status values: what changes from one to the next, conditions, time stamps. Pure; used by the planner."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Concatenate, ParamSpec
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import LINEAGE_KEPT, SKIPS_KEPT, Condition, JobStatus, LineageLink, State
 from ciuic_api.reasons import Reason
-
-MESSAGE_MAX = 2000
-"""The API server refuses a whole status for one text that is too long, and the job could not go on."""
 
 
 def timestamp(moment: datetime) -> str:
@@ -24,11 +22,22 @@ def seconds_since(text: str | None, now: datetime) -> float:
     return (now - parse_time(text)).total_seconds() if text else 0.0
 
 
-def changed(status: JobStatus, **updates: Any) -> JobStatus:
-    """A copy with fields replaced; the same status where nothing differs, as in most passes over a healthy job."""
-    now = status.__dict__
-    new = {name: value for name, value in updates.items() if value is not now[name] and value != now[name]}
-    return status.model_copy(update=new) if new else status
+Fields = ParamSpec("Fields")
+
+
+def _make_updater(_constructor: Callable[Fields, JobStatus]) -> Callable[Concatenate[JobStatus, Fields], JobStatus]:
+    """Borrow the constructor's signature, so that mypy checks the field names and types of every update."""
+
+    def update(status: JobStatus, /, *_: Fields.args, **updates: Fields.kwargs) -> JobStatus:
+        old = vars(status)
+        new = {name: value for name, value in updates.items() if value is not old[name] and value != old[name]}
+        return status.model_copy(update=new) if new else status
+
+    return update
+
+
+changed = _make_updater(JobStatus)
+"""Return a copy of the status with the given fields replaced, or the same object if no value differs."""
 
 
 def in_state(
@@ -36,7 +45,6 @@ def in_state(
 ) -> JobStatus:
     """The status with state, reason and message set and the conditions that follow from them."""
     since = status.state_since if status.state is state and status.state_since else timestamp(now)
-    message = message[:MESSAGE_MAX]
     status = changed(
         status, state=state, state_since=since, reason=str(reason), message=message, observed_generation=generation
     )
@@ -77,7 +85,7 @@ def set_condition(
         type=str(kind),
         status=str(holds),
         reason=reason,
-        message=message[:MESSAGE_MAX],
+        message=message,
         **details,
         last_transition_time=since,
         observed_generation=status.observed_generation,

@@ -6,6 +6,7 @@ RULES is read top to bottom and the first rule that answers wins. Each decision 
 from dataclasses import replace
 
 from ..model import Plan, World
+from ..status_limits import fit_to_schema
 from . import (
     accounting,
     admission,
@@ -63,10 +64,11 @@ def plan(world: World) -> Plan:
     seen = world.with_status(progress.observed(world))
     decided = next(answer for rule in RULES if (answer := rule(seen)) is not None)
     if world.job.deleting:
-        return decided
+        return replace(decided, status=fit_to_schema(decided.status))
     decided = progress.speed_of_now(decided)
     decided = spares.kept(seen, decided)
     decided = admission.update_admitted_condition(seen, decided)
     decided = with_warnings(world, decided)
     decided = accounting.accounted(world, decided)
-    return replace(decided, directives=directives(seen, decided.status))
+    status = fit_to_schema(decided.status, persisted=world.job.status)
+    return replace(decided, status=status, directives=directives(seen, status))

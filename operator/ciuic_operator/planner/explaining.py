@@ -9,7 +9,7 @@ from ciuic_api.reasons import Reason
 
 from ..health import pod_fault
 from ..model import Plan, World
-from ..status import MESSAGE_MAX, changed
+from ..status import changed
 from .failing import charged, hopeless
 from .plans import say
 
@@ -23,7 +23,7 @@ def explained(world: World) -> Plan | None:
     if dead is None or (fault := pod_fault(world, dead.slot, dead)).reason is not Reason.STORAGE_EXCEEDED:
         return None
     told = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counted": True}
-    why: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": fault.message[:MESSAGE_MAX]})
+    why: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": fault.message})
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
     status = changed(
         charged(world, status),

@@ -7,8 +7,8 @@ from datetime import timedelta
 
 from ciuic_api.accounts import Stages
 from ciuic_api.jobstatus import (
+    FINGERPRINT_MAX,
     LEDGER_KEPT,
-    QUARANTINE_KEPT,
     Budget,
     Failure,
     JobStatus,
@@ -23,7 +23,7 @@ from ..account import moment
 from ..health import Fault, faults
 from ..model import RECONNECT_SECONDS, Plan, World
 from ..silence import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
-from ..status import MESSAGE_MAX, changed, seconds_since, timestamp
+from ..status import changed, seconds_since, timestamp
 from .breaker import before_last_try, has_made_progress, is_correlated, paused, record_correlated_failure
 from .ladder import leaves_node
 from .parting import last_checkpoint
@@ -159,9 +159,7 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
     status, moved = leaves_node(world, status, fault)
     if moved and status.last_failure is not None:
         fault = replace(fault, message=fault.message + moved)
-        status = changed(
-            status, last_failure=status.last_failure.model_copy(update={"message": fault.message[:MESSAGE_MAX]})
-        )
+        status = changed(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
     return _anew(world, status, fault)
 
 
@@ -197,7 +195,7 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     entry = LedgerEntry(
         at=now,
         reason=str(fault.reason),
-        fingerprint=fault.fingerprint[:200],
+        fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
         counted=fault.counted,
         site=fault.free or fault.nodes > 1,
         step=world.reached,
@@ -211,7 +209,7 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     )
     failure = Failure(
         reason=str(fault.reason),
-        message=fault.message[:MESSAGE_MAX],
+        message=fault.message,
         slot=fault.slot,
         rank=fault.rank,
         node=fault.node,
@@ -225,8 +223,8 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         ledger = (*ledger[:-1], ledger[-1].model_copy(update={"evidence": before.evidence}))
     status = changed(status, last_failure=failure, ledger=(*ledger, entry)[-LEDGER_KEPT:])
     if fault.checkpoint is not None:
-        bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, why=fault.message[:500])
-        status = changed(status, quarantined=(*status.quarantined, bad)[-QUARANTINE_KEPT:])
+        bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, why=fault.message)
+        status = changed(status, quarantined=(*status.quarantined, bad))
     return charged(world, status) if fault.counted else status
 
 

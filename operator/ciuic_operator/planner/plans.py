@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.jobstatus import JobStatus, State
+from ciuic_api.jobstatus import MESSAGE_MAX, JobStatus, State
 from ciuic_api.reasons import Reason
 
 from ..model import Action, EmitEvent, Plan, World
-from ..status import MESSAGE_MAX, changed, in_state, timestamp, with_condition, without
+from ..status import changed, in_state, timestamp, with_condition, without
 
 PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.CHOOSING_RESTORE})
 """Ordinary waits of a second or two: in the status, but not worth an event each."""

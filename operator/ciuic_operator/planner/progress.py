@@ -105,20 +105,16 @@ def _with_uploads(status: JobStatus, reason: str, message: str, now: datetime) -
 def _with_metrics(status: JobStatus, first: Report, total: int | None) -> JobStatus:
     metrics = first.metrics
     assert metrics is not None
-    updates: dict[str, object] = {
-        "step": metrics.step,
-        "total_steps": total,
-        "skipped_steps": metrics.skipped_steps,
-    }
+    status = changed(status, step=metrics.step, total_steps=total, skipped_steps=metrics.skipped_steps)
     if metrics.loss is not None:
-        updates["loss"] = _short(float(metrics.loss))
+        status = changed(status, loss=_short(float(metrics.loss)))
     if metrics.eval_loss is not None:
-        updates["eval_loss"] = _short(float(metrics.eval_loss))
+        status = changed(status, eval_loss=_short(float(metrics.eval_loss)))
     if metrics.tokens_per_second is not None:
-        updates["tokens_per_second"] = _whole(metrics.tokens_per_second)
+        status = changed(status, tokens_per_second=_whole(metrics.tokens_per_second))
     if total is not None and metrics.steps_per_second:
-        updates["eta_seconds"] = _whole((total - metrics.step) / metrics.steps_per_second)
-    return changed(status, **updates)
+        status = changed(status, eta_seconds=_whole((total - metrics.step) / metrics.steps_per_second))
+    return status
 
 
 def speed_of_now(decided: Plan) -> Plan:

@@ -2,15 +2,20 @@
 
 from datetime import timedelta
 
+import jsonschema
 import pytest
+from pydantic import ValidationError
 
-from builders import NOW, JobStatus, State, job, replace, status, world
+from builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, replace, status, trains, world
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.jobstatus import Condition
+from ciuic_api.crd import model_schema
+from ciuic_api.jobstatus import QUARANTINE_KEPT, Condition, Quarantined, RestartCounts
+from ciuic_api.protocol import Evidence
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.alerts.raising import raised
 from ciuic_operator.status import changed
+from ciuic_operator.status_limits import fit_to_schema
 from unit.operator.situations import HEALTHY
 from unit.operator.test_planner import ROWS
 
@@ -59,3 +64,26 @@ def test_admitted_condition_follows_the_current_refusal(suspend: bool) -> None:
     corrected = planner.plan(world(job(current))).status
     assert get_condition(corrected, ConditionKind.ADMITTED).status == "True"
     assert get_condition(corrected, ConditionKind.RUNNING).reason == corrected.reason
+
+
+def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
+    text = "x" * 5000
+    failure = AgentFailure(reason="RankExited", message=text, cause=text, fingerprint=text)
+    dead = ended(1, 1, step=2**64 - 1, failure=failure, evidence=Evidence(attempt=1, place=text))
+    current = status()
+    for _ in range(2):  # The location of the diagnostics is recorded in the second pass.
+        current = planner.plan(world(job(current), PODS, {0: trains(0), 1: dead})).status
+        jsonschema.validate(current.to_json(), model_schema(JobStatus))
+    assert current.highest_step == 2**63 - 1
+    assert current.last_failure is not None and current.last_failure.evidence == text[:1280]
+
+
+def test_oversized_list_keeps_its_newest_entries() -> None:
+    entries = tuple(Quarantined(step=step, attempt=1, why="") for step in range(QUARANTINE_KEPT + 1))
+    assert fit_to_schema(JobStatus(quarantined=entries)).quarantined == entries[1:]
+
+
+@pytest.mark.parametrize("update", [{"totl": 1}, {"total": "many"}])
+def test_mistyped_nested_update_is_rejected(update: dict[str, object]) -> None:
+    with pytest.raises(ValidationError):
+        fit_to_schema(JobStatus(restarts=RestartCounts().model_copy(update=update)))
