@@ -5,6 +5,7 @@ from typing import Annotated
 
 from .accounts import Account, Stages
 from .schema import Schema, Truncated
+from .watching import MAX_RESTARTS
 
 LINEAGE_KEPT, LEDGER_KEPT, QUARANTINE_KEPT, SKIPS_KEPT = 16, 8, 8, 8
 AVOIDED_KEPT, GOING_KEPT = 8, 24
@@ -187,10 +188,14 @@ class AvoidedNode(Schema):
 
 
 class Budget(Schema):
-    """Counted restarts since `since`; begun anew when watchdog.restarts.windowSeconds are over."""
+    """The restarts that count toward watchdog.restarts.max."""
 
-    since: str
-    used: int
+    times: Annotated[tuple[str, ...], Truncated(MAX_RESTARTS + 1)]
+    """RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the latest one, oldest first."""
+
+    @property
+    def used(self) -> int:
+        return len(self.times)
 
 
 class Pace(Schema):

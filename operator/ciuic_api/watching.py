@@ -8,14 +8,16 @@ from pydantic import ConfigDict, Field
 from .log_rules import MOST, LogRule
 from .schema import Schema, bounded, cel, rules
 
+MAX_RESTARTS = 1000
+
 
 class Restarts(Schema):
     """Budget of restarts."""
 
-    max: Annotated[int, bounded("watchdog.restarts.max", 0, 1000, "10 is common")] = 10
+    max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "10 is common")] = 10
     """Restarts after software failures within windowSeconds; one more fails the job. Disruptions are not counted."""
     window_seconds: Annotated[int, bounded("watchdog.restarts.windowSeconds", 60, 10**8, "3600 is an hour")] = 3600
-    """Over how long restarts are counted."""
+    """Length of the sliding window in which restarts are counted."""
 
 
 class WatchdogMode(enum.StrEnum):

@@ -229,13 +229,12 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
 
 
 def charged(world: World, status: JobStatus) -> JobStatus:
-    """With one restart more on its budget."""
-    spent = status.budget
+    """Count one more restart and forget those that have left the sliding window."""
     window_seconds = world.job.watching.restarts.window_seconds
-    # Since a time that is yet to come none has passed: the clock was put back.
-    if spent is None or not 0 <= seconds_since(spent.since, world.now) <= window_seconds:
-        spent = Budget(since=timestamp(world.now), used=0)
-    return changed(status, budget=Budget(since=spent.since, used=spent.used + 1))
+    times = status.budget.times if status.budget is not None else ()
+    # A time in the future means that the clock was set back. Its real age is unknown, so it does not count.
+    recent = [time for time in times if 0 <= seconds_since(time, world.now) <= window_seconds]
+    return changed(status, budget=Budget(times=(*recent, timestamp(world.now))))
 
 
 def _crash_loop(world: World, status: JobStatus) -> str:

@@ -456,19 +456,19 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "what costs nothing is not refused for what was spent",
-        world(job(status(budget=Budget(since="2026-11-30T11:30:00Z", used=11))), (pod(0),), {0: trains(0)}),
+        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "the budget is spent",
-        world(job(status(budget=Budget(since="2026-11-30T11:30:00Z", used=10))), PODS, ONE_DEAD),
+        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RESTART_BUDGET_SPENT,
         lambda p: p.status.state is State.FAILED,
     ),
     Row(
         "the budget's window is over",
-        world(job(status(budget=Budget(since="2026-11-30T10:30:00Z", used=10))), PODS, ONE_DEAD),
+        world(job(status(budget=Budget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         lambda p: p.status.budget is not None and p.status.budget.used == 1,
     ),

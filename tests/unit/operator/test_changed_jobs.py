@@ -53,7 +53,7 @@ def test_a_job_that_is_suspended_as_it_is_to_go_back_does_so_when_it_is_resumed(
 
 
 def test_a_resumed_job_has_all_its_restarts() -> None:
-    spent = status(State.SUSPENDED, budget=Budget(used=10, since="2026-11-30T11:30:00Z"))
+    spent = status(State.SUSPENDED, budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))
     assert planner.plan(world(job(spent), ())).status.budget is None
 
 

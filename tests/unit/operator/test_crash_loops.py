@@ -129,6 +129,14 @@ def test_a_script_that_has_run_for_long_waits_too() -> None:
 
 def test_a_budget_from_a_time_to_come_is_none() -> None:
     """The clock was put back since."""
-    spent = status(budget=Budget(used=10, since="2026-12-01T12:00:00Z"))
+    spent = status(budget=Budget(times=("2026-12-01T12:00:00Z",) * 10))
     after = planner.plan(world(job(spent), PODS, {0: ended(0, 1), 1: trains(1)})).status
-    assert after.state is State.RESTARTING and after.budget == Budget(used=1, since="2026-11-30T12:00:00Z")
+    assert after.state is State.RESTARTING and after.budget == Budget(times=("2026-11-30T12:00:00Z",))
+
+
+@pytest.mark.parametrize(("recent", "reason"), [(9, Reason.RANK_FAILED), (10, Reason.RESTART_BUDGET_SPENT)])
+def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> None:
+    budget = Budget(times=("2026-11-30T10:59:59Z", *["2026-11-30T11:59:00Z"] * recent))
+    plan = planner.plan(stale(status(budget=budget)))
+    assert plan.reason is reason
+    assert plan.status.budget is not None and plan.status.budget.used == recent + 1
