@@ -263,7 +263,7 @@ class JobStatus(Schema):
     """Absent: not known yet, or a command, whose steps are not known."""
     total_steps: int | None = None
     highest_step: int = 0
-    """Highest completed step on the lineage."""
+    """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
     proven: bool = False
     """Ranks have run for ten minutes on end: of a command, whose steps are not known, it is all that speaks for it."""
     loss: str | None = None

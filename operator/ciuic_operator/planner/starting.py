@@ -168,6 +168,8 @@ def release(world: World) -> Plan | None:
     )
     if choice.reason is Reason.NO_CHECKPOINT_YET:
         status = changed(status, highest_step=0)
+    elif restored is not None:
+        status = changed(status, highest_step=min(status.highest_step, restored.step))
     step = restored.step if restored else 0 if job.spec.training is not None else None
     status = changed(status, released=True, restored=restored, step=step)
     known = known_attempts(status, run)

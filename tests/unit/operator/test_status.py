@@ -6,7 +6,22 @@ import jsonschema
 import pytest
 from pydantic import ValidationError
 
-from builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, replace, status, trains, world
+from builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    JobStatus,
+    State,
+    checkpoint,
+    ended,
+    job,
+    quiet,
+    replace,
+    restarting,
+    status,
+    trains,
+    world,
+)
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.crd import model_schema
 from ciuic_api.jobstatus import QUARANTINE_KEPT, Condition, Quarantined, RestartCounts
@@ -87,3 +102,9 @@ def test_oversized_list_keeps_its_newest_entries() -> None:
 def test_mistyped_nested_update_is_rejected(update: dict[str, object]) -> None:
     with pytest.raises(ValidationError):
         fit_to_schema(JobStatus(restarts=RestartCounts().model_copy(update=update)))
+
+
+def test_highest_step_goes_back_to_the_restored_checkpoint() -> None:
+    reports = {slot: quiet(slot, 2, held=(checkpoint(10),)) for slot in (0, 1)}
+    after = planner.plan(world(job(restarting(highest_step=50)), PODS, reports)).status
+    assert after.released and after.highest_step == 10
