@@ -41,7 +41,7 @@ from tools.failure_troubles import Trouble
 from ciuic_api.accounts import STAGES
 from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import WARNINGS, ConditionKind
-from ciuic_operator.planner.rolling_back import ROLLBACKS_ALLOWED
+from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs" / "failures.json"

@@ -10,6 +10,8 @@ from .watching import MAX_RESTARTS
 LINEAGE_KEPT, LEDGER_KEPT, QUARANTINE_KEPT, SKIPS_KEPT = 16, 8, 8, 8
 AVOIDED_KEPT, GOING_KEPT = 8, 24
 """Entries of the status' lists: the API server refuses a whole status for one too many."""
+LEDGER_MAX = 20
+"""Room for the LEDGER_KEPT newest failures and for the older ones that limits still depend on."""
 MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
 
 
@@ -280,8 +282,8 @@ class JobStatus(Schema):
     last_committed: CheckpointSeen | None = None
     """Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts at step 0."""
     last_failure: Failure | None = None
-    ledger: Annotated[tuple[LedgerEntry, ...], Truncated(LEDGER_KEPT)] = ()
-    """The newest failures, oldest first; `kubectl deepseek history` shows them."""
+    ledger: Annotated[tuple[LedgerEntry, ...], Truncated(LEDGER_MAX)] = ()
+    """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
     account: Account | None = None
     """What ETTR is reckoned from. Of the built-in trainer only: the steps of a script are not known."""
     ettr: str | None = None

@@ -29,6 +29,8 @@ def history_view(job: Json) -> RenderableType:
     if not ledger:
         return Group(name.append("nothing has failed"), Text(totals(status, scripted), style="dim"))
     some = f"{len(ledger)} failures" if len(ledger) > 1 else "failure"
+    if len(ledger) > LEDGER_KEPT:
+        some = f"{LEDGER_KEPT} failures, and {len(ledger) - LEDGER_KEPT} older that restart limits depend on"
     older = (status.get("restarts") or {}).get("total", 0) > len(ledger) or len(ledger) >= LEDGER_KEPT
     name.append(f"the newest {some}" if older else some if len(ledger) > 1 else "1 failure")
     parts: list[RenderableType] = [

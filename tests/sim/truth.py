@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ciuic_api.jobstatus import TERMINAL, CheckpointRef, JobStatus, State
+from ciuic_api.jobstatus import LEDGER_MAX, TERMINAL, CheckpointRef, JobStatus, State
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.protocol import Directive, RunState, StoreState
 from ciuic_api.reasons import Reason
@@ -136,7 +136,7 @@ class Truth:
         pairs = list(zip(account.marks, account.marks[1:], strict=False))
         if any(b.kept < a.kept or b.step < a.step or b.kept - a.kept > b.at - a.at for a, b in pairs):
             raise Violation(f"more is kept than there was time, or marks go back: {account}")
-        if after.lost_steps < before.lost_steps or len(after.ledger) > 8 or len(account.marks) > 24:
+        if after.lost_steps < before.lost_steps or len(after.ledger) > LEDGER_MAX or len(account.marks) > 24:
             raise Violation(
                 f"steps were found again, or a list grows: {before.lost_steps} {after.lost_steps} {account}"
             )

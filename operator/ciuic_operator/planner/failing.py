@@ -25,6 +25,7 @@ from ..model import RECONNECT_SECONDS, Plan, World
 from ..silence import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
 from ..status import changed, seconds_since, timestamp
 from .breaker import before_last_try, has_made_progress, is_correlated, paused, record_correlated_failure
+from .failure_history import list_crash_loop_candidates, prune_history
 from .ladder import leaves_node
 from .parting import last_checkpoint
 from .plans import fail, next_attempt, say
@@ -221,7 +222,7 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     ledger, before = status.ledger, status.last_failure
     if ledger and before is not None and before.evidence is not None:
         ledger = (*ledger[:-1], ledger[-1].model_copy(update={"evidence": before.evidence}))
-    status = changed(status, last_failure=failure, ledger=(*ledger, entry)[-LEDGER_KEPT:])
+    status = changed(status, last_failure=failure, ledger=prune_history((*ledger, entry)))
     if fault.checkpoint is not None:
         bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, why=fault.message)
         status = changed(status, quarantined=(*status.quarantined, bad))
@@ -252,7 +253,7 @@ def _is_last_try(world: World, status: JobStatus, fault: Fault) -> bool:
 
 def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True) -> str:
     """Said of the last `count` failures; empty when there are less, or something came of an attempt between them."""
-    recent = _at_one_place(status)[-count:]
+    recent = list_crash_loop_candidates(status)[-count:]
     if len(recent) < count or (alike and len({entry.fingerprint for entry in recent}) > 1):
         return ""
     if any(entry.step > recent[0].step for entry in recent):
@@ -263,18 +264,3 @@ def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True
     window_seconds = world.job.watching.restarts.window_seconds
     is_close = alike and seconds_since(recent[0].at, world.now) <= window_seconds
     return f"{count} times in {window_seconds} s" if is_close else ""
-
-
-def _at_one_place(status: JobStatus) -> list[LedgerEntry]:
-    """The counted failures since the job was resumed, as what was corrected meanwhile has its own chances, and since it was
-    thrown back by anything else, as by the loss of a node with its memory: it has to come that far again first."""
-    failures: list[LedgerEntry] = []
-    went_on_from = 0
-    for entry in status.ledger:
-        restored = entry.restored.step if entry.restored is not None else 0 if entry.tier == "none" else went_on_from
-        if entry.at < (status.started_at or "") or (not entry.counted and restored < went_on_from):
-            failures = []
-        elif entry.counted:
-            failures.append(entry)
-        went_on_from = restored
-    return failures

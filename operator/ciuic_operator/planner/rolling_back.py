@@ -14,9 +14,9 @@ from ..health import Fault
 from ..model import Plan, World
 from ..status import changed
 from .failing import given_up, restart
+from .failure_history import ROLLBACKS_ALLOWED
 from .restore import as_skipped
 
-ROLLBACKS_ALLOWED = 2
 PROGRESS_STEPS = 1000
 """A model that got no further since the first of the rollbacks is not helped by another one."""
 

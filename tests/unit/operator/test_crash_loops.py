@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, status, trains, world
-from ciuic_api.jobstatus import Budget, CheckpointRef, LedgerEntry
+from ciuic_api.jobstatus import LEDGER_MAX, Budget, CheckpointRef, LedgerEntry
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.model import Plan, World
@@ -140,3 +140,23 @@ def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> Non
     plan = planner.plan(stale(status(budget=budget)))
     assert plan.reason is reason
     assert plan.status.budget is not None and plan.status.budget.used == recent + 1
+
+
+def preempt_repeatedly(current: JobStatus) -> JobStatus:
+    for _ in range(LEDGER_MAX + 1):
+        plan = planner.plan(world(job(current), PODS[:1], {0: trains(0, current.attempt)}))
+        assert plan.reason is Reason.POD_DELETED
+        current = goes_on(plan)
+    return current
+
+
+@pytest.mark.parametrize(("setback", "is_loop"), [((), True), ((failed(17, 5, counted=False),), False)])
+def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[LedgerEntry, ...], is_loop: bool) -> None:
+    before = RAN.model_copy(update={"ledger": (failed(17, 16), failed(17, 16), *setback)})
+    assert (planner.plan(stale(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
+
+
+def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
+    rollbacks = (failed(17, 16).model_copy(update={"reason": "RolledBack"}),) * 2
+    before = RAN.model_copy(update={"ledger": rollbacks + tuple(failed(step, 16) for step in range(20, 30))})
+    assert preempt_repeatedly(before).ledger[:2] == rollbacks

@@ -1,0 +1,45 @@
+"""Queries and retention for the failure history, which the crash-loop, rollback and node-exclusion limits all read."""
+
+from collections.abc import Sequence
+
+from ciuic_api.jobstatus import LEDGER_KEPT, JobStatus, LedgerEntry
+from ciuic_api.reasons import Reason
+
+ROLLBACKS_ALLOWED = 2
+
+
+def prune_history(history: Sequence[LedgerEntry]) -> tuple[LedgerEntry, ...]:
+    """Keep the newest entries of each class, so that frequent preemptions cannot push out what a limit counts."""
+    indexes = range(len(history))
+    keep = set(indexes[-LEDGER_KEPT:])
+    keep.update([i for i in indexes if history[i].counted][-LEDGER_KEPT:])
+    keep.update([i for i in indexes if history[i].reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:])
+    keep.update(_find_last_setback(history))
+    return tuple(history[i] for i in sorted(keep))
+
+
+def list_crash_loop_candidates(status: JobStatus) -> list[LedgerEntry]:
+    """Return the counted failures since the last resume or setback, oldest first.
+
+    The user may have fixed the cause during a suspension. After a setback the job has to repeat steps before it can show
+    progress.
+    """
+    start = max(_find_last_setback(status.ledger), default=0)
+    return [entry for entry in status.ledger[start:] if entry.counted and entry.at >= (status.started_at or "")]
+
+
+def _find_last_setback(history: Sequence[LedgerEntry]) -> tuple[int, ...]:
+    """Find the last disruption that restored an older step than the recovery before it, as the loss of a node can.
+
+    Returns the indexes of both entries, or an empty tuple.
+    """
+    setback: tuple[int, ...] = ()
+    previous_index = previous_step = 0
+    for index, entry in enumerate(history):
+        if entry.restored is None and entry.tier != "none":
+            continue  # The ranks were not started again after this failure.
+        step = entry.restored.step if entry.restored is not None else 0
+        if not entry.counted and step < previous_step:
+            setback = (previous_index, index)
+        previous_index, previous_step = index, step
+    return setback
