@@ -4,6 +4,7 @@ import enum
 from typing import Annotated
 
 from .accounts import Account, Stages
+from .protocol import FailureKind
 from .schema import Schema, Truncated
 from .watching import MAX_RESTARTS
 
@@ -115,6 +116,8 @@ class LedgerEntry(Schema):
     """When it was seen."""
     reason: str
     fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
+    kind: FailureKind = FailureKind.OTHER
+    """Classification of the error. OutOfMemory never counts against a node."""
     counted: bool
     """False for disruptions, which are free."""
     site: bool = False

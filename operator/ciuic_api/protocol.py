@@ -32,6 +32,8 @@ AGENT_RESTARTED = "AgentRestarted"
 """Reason of an AgentFailure: the container restarted while ranks of `attempt` ran in it."""
 STOPPED_EXIT_CODE = 75
 """Of a rank that ended as asked by TERM, with a last checkpoint."""
+PEER_FAILED_EXIT_CODE = 76
+"""The built-in trainer exits with this code when it cannot continue because another rank has failed."""
 TERMINATED_EXIT_CODE = 143
 """Of an agent that ended as asked by TERM. With 0 the kubelet would call a pod that it evicts complete, and drop its reason."""
 
@@ -107,6 +109,18 @@ class Evidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Where all of it can be read: an s3:// address, or empty when it could not be uploaded."""
 
 
+class FailureKind(enum.StrEnum):
+    """The agent's classification of an error."""
+
+    OTHER = "Other"
+    OUT_OF_MEMORY = "OutOfMemory"
+    """An allocation failed, or the container reached its memory limit. This could happen on any node."""
+    NODE_OUT_OF_MEMORY = "NodeOutOfMemory"
+    """The kernel killed a process although the container had not reached a memory limit."""
+    PEER_FAILED = "PeerFailed"
+    """The rank failed because another rank did."""
+
+
 class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Why the attempt cannot go on in this pod."""
 
@@ -119,6 +133,7 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
     fingerprint: str = ""
     """Equal for equal failures: reason, exit code and the last error line without its numbers."""
     at_seconds_ago: float = 0.0
+    kind: FailureKind = FailureKind.OTHER
 
 
 class PreflightProblem(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -275,6 +290,8 @@ class LogSeen(Message, frozen=True, kw_only=True, omit_defaults=True):
     rank: int = 0
     line: str = ""
     """The first line that matched, cut, and the rank that printed it."""
+    kind: FailureKind = FailureKind.OTHER
+    """Classification of that line before it was cut."""
     first_seconds_ago: float = 0.0
     stopped: bool = False
     """A line matched the rule's stop pattern."""

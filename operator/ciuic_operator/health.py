@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import AGENT_RESTARTED, STOPPED_EXIT_CODE, AgentState, RankState, Report
+from ciuic_api.protocol import AGENT_RESTARTED, STOPPED_EXIT_CODE, AgentState, FailureKind, RankState, Report
 from ciuic_api.reasons import Reason
 
 from . import gpu_faults, own_limits
@@ -59,6 +59,7 @@ class Fault:
     incarnation: int | None = None
     """Of the pod that ended, where it is that."""
     fingerprint: str = ""
+    kind: FailureKind = FailureKind.OTHER
     seconds_ago: float = 0.0
     known_seconds_ago: float = 0.0
     """Since when the operator could know of it."""
@@ -207,10 +208,14 @@ def pod_fault(world: World, slot: int, dead: Pod | None) -> Fault:
 def _container_fault(pod: Pod, why: str) -> Fault:
     """`why` where Kubernetes does not know better."""
     why = pod.exit_message or why
-    if why.startswith("OOMKilled"):
+    kind = FailureKind.OTHER
+    if pod.oom_killed:
+        kind = FailureKind.OUT_OF_MEMORY
         why += "; raise limits.memory of the trainer container in spec.podTemplate"
     message = f"the container ({pod.place}) was restarted and its ranks are gone: {why}"
-    return Fault(reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent")
+    return Fault(
+        reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent", kind=kind
+    )
 
 
 def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
@@ -251,6 +256,7 @@ def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int)
                 node=pod.node,
                 message=f"{failure.message} ({where})",
                 fingerprint=failure.fingerprint or failure.reason,
+                kind=failure.kind,
                 seconds_ago=failure.at_seconds_ago,
             )
         ]
@@ -287,6 +293,7 @@ def _rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, where: str
         node=pod.node,
         message=f"rank {rank.rank} ({where}) {verb}{after}{cause}",
         fingerprint=(failure.fingerprint if failure is not None and mine else "") or f"{reason}/{code}",
+        kind=failure.kind if failure is not None else FailureKind.OTHER,
         seconds_ago=failure.at_seconds_ago if failure is not None and mine else 0.0,
     )
 

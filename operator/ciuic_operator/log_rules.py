@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.log_rules import SHIPPED, LogAction, LogRule
-from ciuic_api.protocol import AgentState, LogSeen, Report
+from ciuic_api.protocol import AgentState, FailureKind, LogSeen, Report
 from ciuic_api.watching import WatchdogMode
 
 from .model import Job, World
@@ -27,6 +27,7 @@ class Finding:
     slot: int | None
     rank: int | None
     seconds_ago: float
+    kind: FailureKind = FailureKind.OTHER
 
 
 def followed(job: Job) -> tuple[LogRule, ...]:
@@ -57,6 +58,7 @@ def said(world: World) -> Iterator[Finding]:
                 message=f"rank {seen.rank} ({world.current[slot].place}) printed what log rule {rule.name} looks for: {seen.line}",
                 slot=slot,
                 rank=seen.rank,
+                kind=seen.kind,
                 seconds_ago=seen.first_seconds_ago + world.heard[slot].heard_seconds_ago,
             )
             for slot, report in reports.items()

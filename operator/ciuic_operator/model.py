@@ -105,6 +105,8 @@ class Pod:
     status_message: str = ""
     """The kubelet's words beside it."""
     exit_message: str = ""
+    oom_killed: bool = False
+    """True if the last termination of the trainer container had the reason OOMKilled."""
     exit_code: int | None = None
     """Of its trainer container, while that neither runs nor waits: after any other than 0 the kubelet is about to restart it."""
     ran_seconds: float = 0.0

@@ -182,6 +182,7 @@ def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
     waiting, ended = container.state.waiting, container.state.terminated
     if init is not None and (waiting is None or waiting.reason in ("PodInitializing", "")):
         waiting = init.state.waiting
+    last_exit = ended or container.last_state.terminated
     scheduled, disrupted = _condition(pod, "PodScheduled"), _condition(pod, "DisruptionTarget")
     return PodRecord(
         uid=meta.uid,
@@ -207,6 +208,7 @@ def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
             status_reason=pod.status.reason or (disrupted.reason if disrupted and disrupted.status == "True" else ""),
             status_message=pod.status.message.strip(),
             exit_message=_exit_message(container),
+            oom_killed=last_exit is not None and last_exit.reason == "OOMKilled",
             exit_code=ended.exit_code if ended is not None else None,
             ran_seconds=_seconds(ended.started_at, ended.finished_at) if ended is not None else 0.0,
             restarts=container.restart_count,

@@ -1,6 +1,5 @@
 """The rule about faults of the released attempt: restart, within budgets, or stop with a reason. Pure."""
 
-import re
 from collections.abc import Set
 from dataclasses import replace
 from datetime import timedelta
@@ -16,7 +15,7 @@ from ciuic_api.jobstatus import (
     Quarantined,
     State,
 )
-from ciuic_api.protocol import STOPPED_EXIT_CODE
+from ciuic_api.protocol import STOPPED_EXIT_CODE, FailureKind
 from ciuic_api.reasons import HARDWARE, Reason
 
 from ..account import moment
@@ -39,11 +38,6 @@ SETTLE_SECONDS = 5.0
 """How long a failure is looked at before it is blamed on a rank whose peers are not heard of."""
 MISSED_SECONDS = 1.0
 """Of silence towards the operator and a neighbour alike: more than a late report."""
-LOST_PEER = re.compile(
-    r"(closed|reset) by (remote )?peer|remote process exit|broken pipe|part of another rank differs", re.IGNORECASE
-)
-"""What gloo and NCCL say where another rank has ended, and the trainer where another's part of a checkpoint is damaged: that
-one's agent may be late, as in a pod that is out of memory."""
 OF_A_POD = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
 
 
@@ -69,7 +63,7 @@ def _is_unclear(world: World, found: list[Fault]) -> bool:
         return True
     failed_ago = max(fault.seconds_ago for fault in found)
     unheard = any(agent.heard_seconds_ago > failed_ago for agent in world.heard.values())
-    if unheard and failed_ago < SETTLE_SECONDS and LOST_PEER.search(found[0].message):
+    if unheard and failed_ago < SETTLE_SECONDS and found[0].kind is FailureKind.PEER_FAILED:
         return True
     for slot in world.current:
         agent = world.heard.get(slot)
@@ -197,6 +191,7 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         at=now,
         reason=str(fault.reason),
         fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
+        kind=fault.kind,
         counted=fault.counted,
         site=fault.free or fault.nodes > 1,
         step=world.reached,

@@ -5,12 +5,12 @@ Called by `failing` with a failure that is about to cost a restart, by `checking
 the pod stays: to move it would cost its memory tier and help nobody.
 """
 
-import re
 from collections.abc import Set
 from datetime import timedelta
 
 from ciuic_api.jobstatus import AVOIDED_KEPT, GOING_KEPT, AvoidedNode, JobStatus, LedgerEntry
 from ciuic_api.lineage import CheckpointId
+from ciuic_api.protocol import FailureKind
 from ciuic_api.reasons import Reason
 
 from ..health import EVICTIONS, Fault, failed_check, restore_fingerprint, unusable
@@ -72,6 +72,8 @@ def leaves_node(world: World, status: JobStatus, fault: Fault) -> tuple[JobStatu
     if known is not None and not (
         known.lost or lost or (broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS)
     ):
+        return status, ""
+    if fault.kind is FailureKind.OUT_OF_MEMORY:
         return status, ""
     if not lost and not broken and not _is_suspect(world, status, node, fault.reason):
         return status, ""
@@ -158,17 +160,13 @@ def _kept_off(world: World, status: JobStatus) -> set[str]:
     return {*world.job.avoid_nodes, *(one.node for one in status.avoided if one.required)}
 
 
-OWN_NEED = re.compile(r"(CUDA|NPU) out of memory(?!.*Process # has)|out of memory at the container's limit")
-"""In the fingerprint of a failure that comes on any node: the job needs more than there is, and no other process has any."""
-
-
 def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
     window_seconds = world.job.watching.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else BLAMES_NODE
 
     def blames(entry: LedgerEntry) -> bool:
         recent = seconds_since(entry.at, world.now) <= window_seconds
-        return entry.reason in reasons and not entry.site and not OWN_NEED.search(entry.fingerprint) and recent
+        return entry.reason in reasons and not entry.site and entry.kind is not FailureKind.OUT_OF_MEMORY and recent
 
     last = [entry for entry in status.ledger if blames(entry)][-FAILURES_ON_A_NODE:]
     if reason is Reason.RESTORE_FAILED and not {entry.fingerprint for entry in last} <= _failed_there_alone(

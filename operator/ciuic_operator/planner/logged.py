@@ -48,6 +48,7 @@ def _acted(world: World, finding: Finding) -> Plan:
         node=pod.node if pod is not None else None,
         message=finding.message,
         fingerprint=f"{Reason.LOG_RULE}/{finding.rule.name}",
+        kind=finding.kind,
         seconds_ago=finding.seconds_ago,
         known_seconds_ago=known,
         evidence=place,

@@ -101,7 +101,7 @@ def test_why_it_was_disrupted() -> None:
 def test_how_it_ended() -> None:
     ended = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": ""}}
     seen = pod_record(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
-    assert seen.exit_message == "OOMKilled, exit code 137" and seen.restarts == 3
+    assert seen.exit_message == "OOMKilled, exit code 137" and seen.oom_killed and seen.restarts == 3
     spoken = {"terminated": {"exitCode": 2, "reason": "Error", "message": "no such file\n"}}
     seen = pod_record(pod(status={"containerStatuses": [container(state=spoken, lastState=ended)]})).pod
     assert seen.exit_message == "Error, exit code 2: no such file", "the newest end counts"

@@ -14,7 +14,7 @@ import pytest
 from ciuic_api.contract import contract
 from ciuic_api.learning_rate import bands, learning_rate, warmup_steps
 from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import STOPPED_EXIT_CODE
+from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_api.training import Training
 from ciuic_trainer.shared import messages
 from ciuic_trainer.shared.memory_tier import MemoryTier
@@ -299,7 +299,7 @@ def test_the_rank_whose_part_is_damaged_tells_its_agent(
         bring(running, newest, held)
         refused = running.start(2, restore=newest, contract=contract(clean[0].training))
         receiver = messages.bind(refused.folder / "messages")
-        assert refused.wait() == (1, 1), refused.outputs()
+        assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
         told = [one for one in all_of(receiver) if isinstance(one, messages.RestoreFailed)]
     assert [(one.rank, one.failure.checkpoint) for one in told] == [(1, newest)]
     assert "the part of another rank differs from what was saved" in refused.output(0)

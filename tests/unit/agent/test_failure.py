@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, FailureKind
 from ciuic_trainer.agent.failure import describe
-from ciuic_trainer.shared.container_memory import Memory, look, own_group, sentence
+from ciuic_trainer.shared.container_memory import Memory, detect_oom_kill, look, own_group
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
 MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the folder"
@@ -101,12 +102,13 @@ def test_equal_failures_are_equal_whatever_their_temporary_files_are_called() ->
 
 def test_what_the_kernel_killed_for_memory_says_so() -> None:
     before, after = Memory(1, 300 << 20), Memory(2, 300 << 20)
-    assert sentence(before, before) == ""
-    killed = sentence(before, after)
-    assert "out of memory at the container's limit of 300 MiB; raise limits.memory" in killed
-    assert describe(0, -9, ["step 4"], 0.0, killed).message == f"rank 0 was killed by SIGKILL: {killed}"
+    assert detect_oom_kill(before, before) is None
+    killed = detect_oom_kill(before, after)
+    assert killed is not None
+    assert "out of memory at the container's limit of 300 MiB; raise limits.memory" in killed.message
+    assert describe(0, -9, ["step 4"], 0.0, killed).message == f"rank 0 was killed by SIGKILL: {killed.message}"
     worker = describe(0, 1, ["RuntimeError: DataLoader worker is killed by signal: Killed."], 0.0, killed)
-    assert worker.cause.endswith(f"Killed.; a process of this pod was killed: {killed}")
+    assert worker.cause.endswith(f"Killed.; a process of this pod was killed: {killed.message}")
 
 
 @pytest.mark.parametrize(
@@ -119,7 +121,9 @@ def test_what_the_kernel_killed_for_memory_says_so() -> None:
 )
 def test_a_container_far_from_its_limit_was_not_killed_for_it(peak_gib: int, where: str) -> None:
     after = Memory(1, 64 << 30, peak_bytes=peak_gib << 30)
-    assert sentence(Memory(0, 64 << 30), after).startswith(f"out of memory {where}")
+    failure = describe(0, -9, [], 0.0, detect_oom_kill(Memory(0, 64 << 30), after))
+    assert failure.cause.startswith(f"out of memory {where}")
+    assert failure.kind is (FailureKind.NODE_OUT_OF_MEMORY if peak_gib == 20 else FailureKind.OUT_OF_MEMORY)
 
 
 def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
@@ -157,3 +161,22 @@ def test_the_same_failure_has_the_same_fingerprint() -> None:
     another = describe(0, 1, ["RuntimeError: no route"], 0.0)
     aborted = describe(1, -6, ["RuntimeError: step 17 at 0x7e20", "terminate called without an active exception"], 0.0)
     assert first.fingerprint == again.fingerprint == aborted.fingerprint != another.fingerprint
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "lines", "kind"),
+    [
+        (1, [f"RuntimeError: {'x' * 2000} NPU out of memory"], FailureKind.OUT_OF_MEMORY),
+        (
+            1,
+            ["DistBackendError: NCCL error", "Last error:", "Cuda failure 2 'out of memory'"],
+            FailureKind.OUT_OF_MEMORY,
+        ),
+        (1, ["out of memory, trying a smaller batch", "RuntimeError: ECC error"], FailureKind.OTHER),
+        (-9, ["out of memory, trying a smaller batch"], FailureKind.OTHER),
+        (1, ["RuntimeError: Connection closed by peer [10.0.0.2]:5"], FailureKind.PEER_FAILED),
+        (PEER_FAILED_EXIT_CODE, ["any wording"], FailureKind.PEER_FAILED),
+    ],
+)
+def test_failure_is_classified_by_the_full_final_error(exit_code: int, lines: list[str], kind: FailureKind) -> None:
+    assert describe(0, exit_code, lines, 0.0).kind is kind

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_api.protocol import LogPattern, LogSeen
+from ciuic_api.protocol import FailureKind, LogPattern, LogSeen
 from ciuic_trainer.agent.log_watch import QUOTED_CHARACTERS, LogWatch
 
 FATAL = LogPattern(name="fatal", pattern=r"CUDA error: \w+")
@@ -101,3 +101,8 @@ def test_patterns_are_matched_by_re2(ranks: Watched, pattern: str) -> None:
     assert not ranks.seen()
     ranks.watch.hear(0, "\udcff 错ax", whole=True)
     assert list(ranks.seen()) == ["rule"]
+
+
+def test_matching_line_is_classified_before_it_is_cut(ranks: Watched) -> None:
+    ranks.watch.hear(0, f"CUDA error: {'x' * 2000} out of memory", whole=True)
+    assert ranks.seen()["fatal"].kind is FailureKind.OUT_OF_MEMORY

@@ -258,7 +258,7 @@ ROWS: tuple[Row, ...] = (
         "a container that was out of memory",
         world(
             job(status()),
-            (pod(0), pod(1, exit_message="OOMKilled, exit code 137")),
+            (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
             {
                 0: trains(0),
                 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message="")),
@@ -271,7 +271,7 @@ ROWS: tuple[Row, ...] = (
         "a container that was out of memory, whose peers fail for it",
         world(
             job(status()),
-            (pod(0), pod(1, exit_message="OOMKilled, exit code 137")),
+            (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
             {0: BROKEN, 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message=""))},
         ),
         Reason.AGENT_RESTARTED,
@@ -282,7 +282,10 @@ ROWS: tuple[Row, ...] = (
         silent(
             world(
                 job(status()),
-                (pod(0), pod(1, exit_message="OOMKilled, exit code 137", waiting_reason="CrashLoopBackOff")),
+                (
+                    pod(0),
+                    pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True, waiting_reason="CrashLoopBackOff"),
+                ),
                 {0: BROKEN, 1: trains(1)},
             ),
             1,

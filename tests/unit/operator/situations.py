@@ -35,7 +35,7 @@ from builders import (
     world,
 )
 from ciuic_api.jobstatus import Failure, LedgerEntry, Quarantined, RestartCounts
-from ciuic_api.protocol import LogSeen, NeighbourSeen, Report
+from ciuic_api.protocol import FailureKind, LogSeen, NeighbourSeen, Report
 from ciuic_api.reasons import Reason
 from ciuic_operator.log_rules import followed
 from ciuic_operator.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
@@ -230,6 +230,7 @@ LOST_PEER = report(
         message="",
         rank=0,
         cause="RuntimeError: Connection closed by peer [10.0.0.2]:5",
+        kind=FailureKind.PEER_FAILED,
         fingerprint="p",
         at_seconds_ago=0.1,
     ),

@@ -31,6 +31,7 @@ from ciuic_operator import planner
 from ciuic_operator.health import Fault
 from ciuic_operator.model import CreatePod, DeletePod, Node, Plan, Pod, World
 from ciuic_operator.planner.ladder import AVOIDED_SECONDS, FITS_NOWHERE_SECONDS, leaves_node
+from ciuic_trainer.agent.failure import classify_error
 
 HOUR = 3600
 
@@ -65,7 +66,12 @@ class Job:
         """A rank of the slot is killed, and everybody has run again a moment later unless a pod is to go."""
         number = self.status.attempt
         why = AgentFailure(
-            reason="RankExited", message="", rank=slot, fingerprint=cause or f"{step}", at_seconds_ago=0.1
+            reason="RankExited",
+            message="",
+            rank=slot,
+            fingerprint=cause or f"{step}",
+            at_seconds_ago=0.1,
+            kind=classify_error(cause),
         )
         dead = ended(slot, exit_code, number, step, failure=why)
         reports = [dead if one == slot else trains(one, number, step) for one in (0, 1)]
@@ -180,24 +186,15 @@ def test_a_rank_that_was_asked_to_stop_says_nothing_of_its_node() -> None:
 @pytest.mark.parametrize(
     "cause",
     [
-        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate #.# GiB",
-        "out of memory at the container's limit of # GiB; raise limits.memory of the trainer",
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB. Process 7 has 79.00 GiB memory in use.",
+        "RuntimeError: CUDA error: out of memory",
     ],
 )
-def test_a_job_that_needs_more_than_it_has_says_nothing_of_its_node(cause: str) -> None:
+def test_out_of_memory_text_never_excludes_a_node(cause: str) -> None:
     one = Job()
     one.fails_twice(1, 1, exit_code=1, cause=cause)
     assert one.avoided() == {}
-
-
-def test_a_gpu_whose_memory_another_process_has_is_a_fault_of_its_node() -> None:
-    cause = (
-        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate #.# GiB. GPU # has a total capacity of #.# GiB of which"
-        " #.# GiB is free. Process # has #.# GiB mem"
-    )
-    one = Job()
-    one.fails_twice(1, 1, exit_code=1, cause=cause)
-    assert one.avoided() == {"node1": True}
 
 
 def test_what_fits_nowhere_else_comes_back() -> None:

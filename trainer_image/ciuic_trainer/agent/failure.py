@@ -5,7 +5,8 @@ import signal
 from collections.abc import Sequence
 from itertools import pairwise
 
-from ciuic_api.protocol import AgentFailure
+from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, AgentFailure, FailureKind
+from ciuic_trainer.shared.container_memory import OomKill
 
 LAST_LINES = 20
 """In which an error is looked for: one that was caught may stand before them."""
@@ -32,21 +33,40 @@ _RANK = re.compile(r"^\[rank\d+\]: ")
 _COLOUR = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|\btmp[a-z0-9_]{8}\b|\d+")
 """And what Python names temporary files."""
+_OUT_OF_MEMORY = re.compile(
+    r"out.?of.?memory|\bMemoryError|bad_alloc|ALLOC_FAILED|can(no|')t allocate memory", re.IGNORECASE
+)
+_PEER_FAILED = re.compile(r"(closed|reset) by (remote )?peer|remote process exit|broken pipe", re.IGNORECASE)
 
 
-def describe(rank: int, exit_code: int, lines: Sequence[str], seconds_ago: float, killed: str = "") -> AgentFailure:
-    """`lines` are the rank's last log lines, oldest first; `killed` says for what the kernel has killed
-    processes in this pod since the ranks were started, if it has."""
-    said = [_RANK.sub("", _harmless(line[:RAW_CHARACTERS]))[:LINE_CHARACTERS] for line in lines]
-    said = [line for line in said if line.strip() and not line.startswith(SUMMARY) and not _FRAMES.match(line)]
-    cause = (killed if exit_code == -signal.SIGKILL else "") or _own_error(said)
-    # Of one error some ranks end with a code, and others are killed by what then falls over.
+def describe(
+    rank: int, exit_code: int, lines: Sequence[str], seconds_ago: float, oom_kill: OomKill | None = None
+) -> AgentFailure:
+    """Summarize and classify the exit of a rank.
+
+    `lines` are its last log lines, oldest first. `oom_kill` is set if the kernel has killed any process in this container
+    since the ranks started.
+    """
+    shortened = [_RANK.sub("", _harmless(line[:RAW_CHARACTERS]))[:LINE_CHARACTERS] for line in lines]
+    relevant = [line for line in shortened if line.strip() and not line.startswith(SUMMARY) and not _FRAMES.match(line)]
+    was_killed = exit_code == -signal.SIGKILL
+    cause = oom_kill.message if oom_kill is not None and was_killed else _own_error(relevant)
+    # The exit code is left out, because the same error makes some ranks exit and others abort.
     fingerprint = without_numbers(cause)
-    if not cause and exit_code > 0:
-        # It ended by itself: what it said last is the best there is. One that was killed spoke of something else.
-        cause = said[-1].strip() if said else ""
-    if killed and cause != killed:  # mostly one of its own, as a data loader's worker
-        cause = f"{cause}; a process of this pod was killed: {killed}".removeprefix("; ")
+    if not cause and exit_code > 0 and relevant:
+        # The last line is the best guess for a rank that exited by itself. For a killed rank it is unrelated.
+        cause = relevant[-1].strip()
+
+    if oom_kill is not None:
+        kind = FailureKind.OUT_OF_MEMORY if oom_kill.at_limit else FailureKind.NODE_OUT_OF_MEMORY
+        if not was_killed:  # The victim is usually a child process, such as a data loader worker.
+            cause = "; ".join(filter(None, (cause, f"a process of this pod was killed: {oom_kill.message}")))
+    elif exit_code == PEER_FAILED_EXIT_CODE:
+        kind = FailureKind.PEER_FAILED
+    else:
+        # NCCL prints the underlying error on the lines after the exception.
+        start = max((index for index, line in enumerate(shortened) if cause and cause in line), default=len(lines))
+        kind = classify_error("\n".join(lines[start:]))
     return AgentFailure(
         reason="RankExited",
         message=f"rank {rank} {_ended(exit_code)}" + (f": {cause}" if cause else ""),
@@ -55,7 +75,21 @@ def describe(rank: int, exit_code: int, lines: Sequence[str], seconds_ago: float
         cause=cause,
         fingerprint=fingerprint or f"{exit_code}/{without_numbers(cause)}",
         at_seconds_ago=seconds_ago,
+        kind=kind,
     )
+
+
+def classify_error(text: str) -> FailureKind:
+    """Classify the untruncated text of an error from Python, PyTorch or a communication library.
+
+    The processes that PyTorch lists in an out-of-memory error are ignored: inside a PID namespace it may list the rank
+    itself as another process.
+    """
+    if _OUT_OF_MEMORY.search(text):
+        return FailureKind.OUT_OF_MEMORY
+    if _PEER_FAILED.search(text):
+        return FailureKind.PEER_FAILED
+    return FailureKind.OTHER
 
 
 def _harmless(line: str) -> str:

@@ -121,8 +121,8 @@ class LocalRanks:
     def failure(self, now: float) -> AgentFailure | None:
         if all(code in (None, 0) for code in self.exit_codes()):
             return None
-        killed = container_memory.sentence(self._memory, container_memory.look())
-        return rank_failure(list(self.processes.members.values()), now, killed)
+        oom_kill = container_memory.detect_oom_kill(self._memory, container_memory.look())
+        return rank_failure(list(self.processes.members.values()), now, oom_kill)
 
     def subjects(self) -> list[Subject]:
         """As evidence needs them."""

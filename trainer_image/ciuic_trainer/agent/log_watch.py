@@ -8,7 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from ciuic_api.patterns import Matcher, compile_pattern
-from ciuic_api.protocol import LogPattern, LogSeen
+from ciuic_api.protocol import FailureKind, LogPattern, LogSeen
+
+from .failure import classify_error
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +27,7 @@ class _Seen:
     first: float = 0.0
     rank: int = 0
     line: str = ""
+    kind: FailureKind = FailureKind.OTHER
     stopped: bool = False
 
 
@@ -66,7 +69,7 @@ class LogWatch:
 
     def hear(self, rank: int, line: str, whole: bool) -> None:
         """Of a line that is not whole, what is waited for has come; what is a fault, or an end, may yet be something else."""
-        line = line[:LINE_CHARACTERS]
+        full_line, line = line, line[:LINE_CHARACTERS]
         for search in self._searches:
             if not whole and not search.asked.waits:
                 continue
@@ -82,7 +85,9 @@ class LogWatch:
                     continue
                 after = before
                 if found and before.last is None:
-                    after = replace(after, first=now, rank=rank, line=line[:QUOTED_CHARACTERS])
+                    after = replace(
+                        after, first=now, rank=rank, line=line[:QUOTED_CHARACTERS], kind=classify_error(full_line)
+                    )
                 after = replace(after, last=now if found else before.last, stopped=before.stopped or stopped)
                 self._seen[name] = after
             if (before.last is None) is not (after.last is None) or before.stopped is not after.stopped:
@@ -102,6 +107,7 @@ class LogWatch:
                 seen_seconds_ago=None if one.last is None else round(now - one.last, 1),
                 rank=one.rank,
                 line=one.line,
+                kind=one.kind,
                 first_seconds_ago=0.0 if one.last is None else round(now - one.first, 1),
                 stopped=one.stopped,
             )

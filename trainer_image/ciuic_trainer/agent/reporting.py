@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ciuic_api.protocol import LOADING, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
+from ciuic_trainer.shared.container_memory import OomKill
 from ciuic_trainer.shared.progress import Phase, Progress, ProgressReader
 
 from . import failure
@@ -51,13 +52,15 @@ def start_of(readers: Iterable[ProgressReader], restored_step: int) -> Start:
     return Start.LOADS if any(one.phase in LOADING for one in seen) else Start.COMPUTES
 
 
-def rank_failure(ranks: Sequence[Rank], now: float, killed: str) -> AgentFailure | None:
-    """Of the rank that failed first: the others mostly fail because of it. `killed`: why SIGKILL came, if known."""
+def rank_failure(ranks: Sequence[Rank], now: float, oom_kill: OomKill | None) -> AgentFailure | None:
+    """Of the rank that failed first: the others mostly fail because of it."""
     dead = [rank for rank in ranks if rank.exit_code not in (None, 0, STOPPED_EXIT_CODE)]
     if not dead:
         return None
     first = min(dead, key=lambda rank: (rank.ended_at or now, rank.rank))
-    return failure.describe(first.rank, first.exit_code or 0, list(first.lines), now - (first.ended_at or now), killed)
+    return failure.describe(
+        first.rank, first.exit_code or 0, list(first.lines), now - (first.ended_at or now), oom_kill
+    )
 
 
 @dataclass

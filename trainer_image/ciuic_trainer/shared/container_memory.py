@@ -64,21 +64,35 @@ def look(root: Path = ROOT) -> Memory:
     return Memory()
 
 
-def sentence(before: Memory, after: Memory) -> str:
-    """Why a rank that was killed by SIGKILL was, if this is why."""
+@dataclass(frozen=True)
+class OomKill:
+    """A process of this container was killed by the kernel's out-of-memory killer."""
+
+    at_limit: bool
+    """True if the container reached its own limit, False if the node ran out of memory."""
+    message: str
+
+
+def detect_oom_kill(before: Memory, after: Memory) -> OomKill | None:
+    """Return the out-of-memory kill that happened between two readings, if any."""
     if after.kills <= before.kills:
-        return ""
+        return None
     if after.limit_bytes is None:
-        return "out of memory on the node; set limits.memory of the trainer container in spec.podTemplate"
+        return OomKill(
+            at_limit=False,
+            message="out of memory on the node; set limits.memory of the trainer container in spec.podTemplate",
+        )
     if 0 < after.peak_bytes < AT_LIMIT * after.limit_bytes:
         # The kernel counts kills for want of memory on the node, too.
-        return (
-            f"out of memory on the node, when the container had at most {readable(after.peak_bytes)} of its"
-            f" {readable(after.limit_bytes)}; set requests.memory of the trainer container in spec.podTemplate to what it needs"
+        return OomKill(
+            at_limit=False,
+            message=f"out of memory on the node, when the container had at most {readable(after.peak_bytes)} of its"
+            f" {readable(after.limit_bytes)}; set requests.memory of the trainer container in spec.podTemplate to what it needs",
         )
-    return (
-        f"out of memory at the container's limit of {readable(after.limit_bytes)}; raise limits.memory of the trainer"
-        " container in spec.podTemplate"
+    return OomKill(
+        at_limit=True,
+        message=f"out of memory at the container's limit of {readable(after.limit_bytes)}; raise limits.memory of the trainer"
+        " container in spec.podTemplate",
     )
 
 

@@ -5,7 +5,8 @@
 training.json is a `spec.training`. By hand there is no agent: nobody reads the progress, and no checkpoints are made.
 
 Exit codes: 0 all steps are done; 75 (ciuic_api.protocol.STOPPED_EXIT_CODE) stopped as asked by SIGTERM, with a last
-checkpoint; 1 anything else, with one sentence or a traceback on stderr. SIGTERM ends the current step on all ranks.
+checkpoint; 76 another rank's checkpoint shard is damaged; 1 anything else, with one sentence or a traceback on stderr.
+SIGTERM ends the current step on all ranks.
 """
 
 import atexit
@@ -22,13 +23,13 @@ import pydantic
 
 from ciuic_api import deepspeed_config
 from ciuic_api.deepspeed_config import DeepSpeed
-from ciuic_api.protocol import STOPPED_EXIT_CODE
+from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_api.training import Training
 from ciuic_trainer.shared import chaos, collectives, progress, ptracers, rank_env
 from ciuic_trainer.shared.messages import RollbackAsked, Sender
 from ciuic_trainer.shared.rank_env import RankEnv, RankEnvError
 
-from .errors import ConfigurationError, DivergedError, TrainerError
+from .errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
 
 FAILED_EXIT_CODE = 1
 
@@ -65,7 +66,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
                 raise
         except (TrainerError, RankEnvError) as error:
             print(f"rank {environ.get('RANK', '?')}: {error}", file=sys.stderr, flush=True)
-            return FAILED_EXIT_CODE
+            return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
 
 
 def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:

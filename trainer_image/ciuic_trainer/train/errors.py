@@ -22,6 +22,10 @@ class DamagedError(RestoreError):
     """This rank's part of the checkpoint did not come back as it was saved."""
 
 
+class PeerDamagedError(RestoreError):
+    """This rank's checkpoint shard is intact, but the shard of another rank is damaged."""
+
+
 class DivergedError(TrainerError):
     """The model's numbers went wrong, and skipping steps does not help."""
 

@@ -25,7 +25,7 @@ from ciuic_trainer.shared.shard_format import Shard, TensorSpec
 from .annealing import Annealing
 from .device import Device
 from .digest import Piece, digest, whole
-from .errors import DamagedError, RestoreError
+from .errors import DamagedError, PeerDamagedError, RestoreError
 from .guards import GuardState
 from .load import LoadState
 from .mixture import Mixture
@@ -127,7 +127,7 @@ def restore(shard: Shard, engine: Any, device: Device, facts: Mapping[str, Any])
     came, saved = digests(engine), state["digests"]
     if whole(came, device.torch) != whole(saved, device.torch):
         if came == saved:  # only the others tell their agents, so that no sound node is blamed
-            raise RestoreError("the part of another rank differs from what was saved")
+            raise PeerDamagedError("the part of another rank differs from what was saved")
         raise DamagedError("parameters or optimizer state differ from what was saved, though the checksum holds")
     return msgspec.convert(state["train"], TrainState)
 
