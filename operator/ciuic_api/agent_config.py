@@ -12,6 +12,10 @@ TOKEN_PATH = "/var/run/secrets/ciuic.io/token"
 MEMORY_TIER_PATH = "/ciuic/memory"
 CACHE_ENV = "CIUIC_CACHE_DIR"
 STORE_KEYS_ENV = "CIUIC_STORE_KEYS_DIR"
+SESSION_TOKEN = "AWS_SESSION_TOKEN"
+STORE_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", SESSION_TOKEN)
+REDACT_ENV_PREFIX = "CIUIC_REDACT_"
+"""The agent masks the values of variables with this prefix, and does not pass these variables to the ranks."""
 
 
 ADDRESSING = {None: "auto", True: "path", False: "virtual"}

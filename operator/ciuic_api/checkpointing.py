@@ -116,7 +116,8 @@ class Checkpoint(Schema):
     """Never: refused when the run already has checkpoints."""
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Secret of this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN, if any). When it changes,
-    running pods take the new keys within two minutes."""
+    running pods take the new keys within two minutes. The keys are removed from the ranks' environment, but any code in the
+    trainer container can read them from the mounted Secret. Grant them only the access that this job needs."""
     s3: S3 = S3()
     every: Every = Every()
     memory: MemoryTier = MemoryTier()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ciuic_api import API_VERSION, KIND, agent_config, deepspeed_config, names
-from ciuic_api.agent_config import AgentConfig, StoreConfig
+from ciuic_api.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
 from ciuic_api.checkpointing import Checkpoint
 from ciuic_api.contract import contract
 from ciuic_api.job import Prefork
@@ -23,8 +23,6 @@ TERMINATION_GRACE_SECONDS = 60
 TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
-SESSION_TOKEN = "AWS_SESSION_TOKEN"
-STORE_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", SESSION_TOKEN)
 MEMORY_BUFFERS = 3
 """Two alternate, one is pinned while an upload reads it."""
 PEER_BUFFERS = 2
@@ -163,6 +161,7 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
     _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
     _request_memory_tier(job, pod)
+    _mark_secret_env(_trainer(pod))
     _own(job, pod, slot, incarnation, platform)
     return pod
 
@@ -222,6 +221,26 @@ def _add_store_keys(job: Job, pod: PodBody) -> None:
         items = [{"key": name, "path": name} for name in STORE_KEYS]
         source = {"secret": {"secretName": secret, "items": items, "optional": True}}
         _mount(pod, "store-keys", STORE_KEYS_PATH, source)
+
+
+def _mark_secret_env(container: dict[str, Any]) -> None:
+    """Repeat each Secret-backed variable under a reserved prefix, so that the agent knows which values to redact.
+
+    A list of names would not work for `envFrom`: the operator cannot read the Secret, so it does not know its keys.
+    """
+    for entry in list(container["env"]):
+        match entry:
+            case {"name": name, "valueFrom": {"secretKeyRef": _}} if (
+                name not in STORE_KEYS
+            ):  # those are always redacted
+                container["env"].append({**entry, "name": f"{REDACT_ENV_PREFIX}{name}"})
+    sources = container.get("envFrom")
+    if isinstance(sources, list):
+        sources += [
+            {**source, "prefix": f"{REDACT_ENV_PREFIX}{index}_"}
+            for index, source in enumerate(sources)
+            if isinstance(source, dict) and "secretRef" in source
+        ]
 
 
 def _add_deepspeed(job: Job, pod: PodBody) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from api_server import binary, free_ports
 from ciuic_api.agent_config import StoreConfig
 
-ACCESS_KEY, SECRET_KEY = "component", "component-secret"
+ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
 
 
 class Gateway:

@@ -107,6 +107,18 @@ def environment(**fields: Any) -> dict[str, Any]:
     return {entry["name"]: entry for entry in pod["spec"]["containers"][0]["env"]}
 
 
+def test_secret_backed_variables_are_marked_for_redaction() -> None:
+    reference = {"secretKeyRef": {"name": "hub", "key": "token"}}
+    env = [{"name": "TOKEN", "valueFrom": reference}, {"name": "PLAIN", "value": "text"}]
+    secret = {"secretRef": {"name": "tracker", "optional": True}}
+    sources = [{"configMapRef": {"name": "settings"}}, {**secret, "prefix": "WANDB_"}]
+    template = {"spec": {"containers": [{"name": "trainer", "env": env, "envFrom": sources}]}}
+    container = rank_pod(job(podTemplate=template), 0, 0, PLATFORM)["spec"]["containers"][0]
+    marked = [entry for entry in container["env"] if entry["name"].startswith(agent_config.REDACT_ENV_PREFIX)]
+    assert marked == [{"name": "CIUIC_REDACT_TOKEN", "valueFrom": reference}]
+    assert container["envFrom"] == [*sources, {**secret, "prefix": "CIUIC_REDACT_1_"}]
+
+
 @pytest.mark.parametrize(("given", "seconds"), [(None, 30), (1, 30), (600, 300)])
 def test_ranks_have_half_of_what_their_pod_has_to_end(given: int | None, seconds: int) -> None:
     env = environment(podTemplate={"spec": {"terminationGracePeriodSeconds": given}})

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ciuic_api import agent_config
+from ciuic_trainer.shared.redaction import register_environment
 
 from . import output, processes
 from .forking import ForkServer
@@ -30,6 +31,7 @@ def begin(environ: Mapping[str, str]) -> Beginning:
     if text is None:
         sys.exit(f"{agent_config.ENV} is not set: this is process 1 of a rank pod and is started by the operator")
     config = agent_config.decode(text)
+    register_environment(environ)
     output.configure_logging()
     processes.become_subreaper()
     if config.disable_transparent_huge_pages:

@@ -27,6 +27,7 @@ from ciuic_api.protocol import (
     decode_directive,
     encode,
 )
+from ciuic_trainer.shared.redaction import redact_report
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +158,7 @@ class HubClient:
             self._due.clear()
             self._begun += 1
             self._sent_at = time.monotonic()
-            await socket.send_bytes(encode(self._report()))
+            await socket.send_bytes(encode(redact_report(self._report())))
             async with self._spoken:
                 self._sent = self._begun
                 self._spoken.notify_all()

@@ -15,7 +15,7 @@ import psutil
 
 from ciuic_api.accelerators import row_of
 from ciuic_api.agent_config import ENV as CONFIG_ENV
-from ciuic_api.agent_config import STORE_KEYS_ENV, AgentConfig
+from ciuic_api.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.protocol import Directive
 from ciuic_trainer.shared import chaos, collectives, progress
 from ciuic_trainer.shared.container_cpus import cpus
@@ -24,7 +24,7 @@ from ciuic_trainer.shared.rank_env import RankEnv
 
 from .forking import ForkServer, modules_for
 
-CREDENTIALS = frozenset({STORE_KEYS_ENV, "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"})
+CREDENTIALS = frozenset({STORE_KEYS_ENV, *STORE_KEYS})
 """Of the checkpoint store. A job without one keeps its own."""
 PORTS = range(20000, 30000)
 """Below what Linux gives to outgoing connections (32768) and to NodePorts (30000)."""
@@ -205,7 +205,9 @@ class Launch:
         base = {
             name: value
             for name, value in self._environ.items()
-            if name != CONFIG_ENV and not (self._config.store is not None and name in CREDENTIALS)
+            if name != CONFIG_ENV
+            and not name.startswith(REDACT_ENV_PREFIX)
+            and not (self._config.store is not None and name in CREDENTIALS)
         }
         vendor = row_of(self._config.accelerator)
         if self._config.interface is not None:

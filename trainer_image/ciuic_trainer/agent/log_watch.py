@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from ciuic_api.patterns import Matcher, compile_pattern
 from ciuic_api.protocol import FailureKind, LogPattern, LogSeen
+from ciuic_trainer.shared.redaction import redact
 
 from .failure import classify_error
 
@@ -86,7 +87,11 @@ class LogWatch:
                 after = before
                 if found and before.last is None:
                     after = replace(
-                        after, first=now, rank=rank, line=line[:QUOTED_CHARACTERS], kind=classify_error(full_line)
+                        after,
+                        first=now,
+                        rank=rank,
+                        line=redact(full_line)[:QUOTED_CHARACTERS],
+                        kind=classify_error(full_line),
                     )
                 after = replace(after, last=now if found else before.last, stopped=before.stopped or stopped)
                 self._seen[name] = after

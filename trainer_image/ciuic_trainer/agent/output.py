@@ -10,6 +10,8 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass
 
+from ciuic_trainer.shared.redaction import redact_bytes
+
 HELD_LINES = 1000
 AT_ONCE = 50
 """Lines of one write; then there is room for as many."""
@@ -32,6 +34,7 @@ class _Log:
         self._writer: threading.Thread | None = None
 
     def put(self, line: bytes, *, waits: bool) -> None:
+        line = redact_bytes(line)
         with self._changed:
             if self._writer is None:
                 self._writer = threading.Thread(target=self._write, name="log", daemon=True)

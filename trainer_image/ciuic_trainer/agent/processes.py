@@ -19,6 +19,7 @@ from pathlib import Path
 
 from ciuic_api.names import RECORD
 from ciuic_trainer.shared import rank_env
+from ciuic_trainer.shared.redaction import redact
 
 from .forking import CannotFork, ForkServer
 from .output import write_line
@@ -110,7 +111,7 @@ def start_rank(
         os.close(reader)
         started.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
         line = f"{command[0]} can not be started: {error}"
-        started.lines.append(line)
+        started.lines.append(redact(line))
         write_line(f"[rank {rank}] {line}".encode(errors="replace"))
         return started
     finally:
@@ -153,7 +154,7 @@ def _relay(output: RankOutput, rank: Rank, heard: Heard, output_ended: Callable[
     for line in output.lines(lambda text: heard(rank.rank, shown(text), b"\r" in text)):
         text = shown(line)
         if not RECORD.match(text):
-            rank.lines.append(text)
+            rank.lines.append(redact(text))
         write_line(prefix + line)
         heard(rank.rank, text, True)
     output_ended()

@@ -14,8 +14,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
+from ciuic_trainer.shared.redaction import split_outside_secrets
+
 LINE_BYTES = 8192
 """What is longer may come in pieces."""
+LOOKAHEAD_BYTES = 4096
+"""This much of an overlong line is held back, because it may end with the first part of a secret."""
 
 
 class RankOutput:
@@ -43,9 +47,9 @@ class RankOutput:
             while chunk := self._next():
                 *whole, rest = (rest + chunk).split(b"\n")
                 yield from whole
-                if len(rest) >= LINE_BYTES:
-                    yield rest
-                    rest = b""
+                if len(rest) >= LINE_BYTES + LOOKAHEAD_BYTES:
+                    piece, rest = split_outside_secrets(rest, len(rest) - LOOKAHEAD_BYTES)
+                    yield piece
                 if rest:
                     begun(rest)
                 self._in_lines, self._looked_at = self._read - len(rest), self._read

@@ -14,6 +14,7 @@ import msgspec
 from ciuic_api.agent_config import AgentConfig
 from ciuic_api.lineage import Attempt, CheckpointId
 from ciuic_api.protocol import Directive, Owner, RunState, StoreState
+from ciuic_trainer.shared.redaction import redact
 
 from .records import Damaged, in_order_of_use, merged
 from .run_store import RunStore
@@ -220,6 +221,6 @@ def _highest(attempts: Iterable[Attempt]) -> int:
 
 def _bounded(sentences: list[str]) -> list[str]:
     """A report has room for some."""
-    told = [sentence[:REFUSED_CHARACTERS] for sentence in sentences[:REFUSED_TOLD]]
+    told = [redact(sentence)[:REFUSED_CHARACTERS] for sentence in sentences[:REFUSED_TOLD]]
     more = len(sentences) - len(told)
     return [*told, f"and {more} more"] if more else told

@@ -4,9 +4,11 @@ import asyncio
 import logging
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ciuic_api import agent_config
+from ciuic_trainer.shared.redaction import redact_bytes
 
 from . import output
 from .beginning import Beginning
@@ -17,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 LAST_WORD_SECONDS = 1.0
 AGAIN_SECONDS = 5.0
+TERMINATION_LOG = Path("/dev/termination-log")
 
 
 async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) -> int:
@@ -46,6 +49,12 @@ async def stay_connected(hub: HubClient) -> None:
         await asyncio.sleep(AGAIN_SECONDS)
 
 
+def redact_termination_message(path: Path) -> None:
+    """Redact what ranks have written to the file that the kubelet copies into the pod's status."""
+    with suppress(OSError):
+        path.write_bytes(redact_bytes(path.read_bytes()))
+
+
 def main(beginning: Beginning, asked_to_end: Sequence[int] = ()) -> None:
     """`asked_to_end` holds the signals that came before this, and until the agent hears them itself."""
     token = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
@@ -56,6 +65,7 @@ def main(beginning: Beginning, asked_to_end: Sequence[int] = ()) -> None:
     except Exception:
         logger.exception("the agent failed with an unexpected error")
     finally:
+        redact_termination_message(TERMINATION_LOG)
         # Threads of the store may be in the middle of a call: nobody waits for them.
         output.finish(LAST_WORD_SECONDS)
         os._exit(code)

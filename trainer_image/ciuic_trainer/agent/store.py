@@ -27,6 +27,7 @@ from botocore.exceptions import (
 from urllib3.exceptions import HTTPError
 
 from ciuic_api.agent_config import ADDRESSING, StoreConfig
+from ciuic_trainer.shared.redaction import redact
 
 from . import store_keys
 from .window import Abandoned
@@ -304,7 +305,7 @@ class Store:
         if not isinstance(error, ClientError):
             return Unreachable(f"{self._where} does not answer: {error}")
         code = str(error.response.get("Error", {}).get("Code", ""))
-        said = str(error.response.get("Error", {}).get("Message") or code)[:SAID_CHARACTERS]
+        said = redact(str(error.response.get("Error", {}).get("Message") or code))[:SAID_CHARACTERS]
         status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
         if code == "NoSuchBucket":
             return Refused(f"{self._where} does not exist: create it, or apply the job anew with another {self._field}")

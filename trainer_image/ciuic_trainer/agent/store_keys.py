@@ -12,6 +12,7 @@ import botocore.session
 from botocore.credentials import CredentialProvider, Credentials, ReadOnlyCredentials
 
 from ciuic_api.agent_config import STORE_KEYS_ENV
+from ciuic_trainer.shared.redaction import register_secret
 
 VERSION = "..data"
 """The link that the kubelet turns to another folder, so that all keys change at once."""
@@ -54,8 +55,11 @@ class _Keys(Credentials):  # type: ignore[misc]
 
 def _read(folder: Path) -> ReadOnlyCredentials:
     token = folder / "AWS_SESSION_TOKEN"
-    return ReadOnlyCredentials(
+    keys = ReadOnlyCredentials(
         (folder / "AWS_ACCESS_KEY_ID").read_text().strip(),
         (folder / "AWS_SECRET_ACCESS_KEY").read_text().strip(),
         token.read_text().strip() if token.exists() else None,
     )
+    for value in (keys.access_key, keys.secret_key, keys.token):
+        register_secret(value or "")
+    return keys

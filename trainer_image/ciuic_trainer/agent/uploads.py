@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.protocol import Keep, UploadState
 from ciuic_trainer.shared.memory_tier import Held, MemoryTier, NotHeld, Pinned, ShardCorrupt
+from ciuic_trainer.shared.redaction import redact
 
 from .orders import Orders
 from .records import Damaged, ShardRecord, best_of, checksums
@@ -160,7 +161,7 @@ class Uploads:
                 failing_seconds=now - since if since is not None else 0.0,
                 goes_on=self._run.parts_taken > self._taken_before,
                 waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
-                message=self._message[:MESSAGE_CHARACTERS],
+                message=redact(self._message)[:MESSAGE_CHARACTERS],
             )
 
     def done(self) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_api.protocol import Evidence, Stack
+from ciuic_trainer.shared.redaction import redact_document
 
 from . import evidence
 from .evidence import Subject
@@ -97,7 +98,7 @@ class Witness:
             stacks, whole = (), {"error": repr(error)}
         self._tell(Evidence(attempt=attempt, number=number, stacks=stacks))
         told = {"attempt": attempt, "number": number, "slot": slot, **self.gpus()}
-        data = json.dumps(told | whole, indent=1).encode()
+        data = json.dumps(redact_document(told | whole), indent=1).encode()
         try:
             await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
         except OSError as error:

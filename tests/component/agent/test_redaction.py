@@ -1,0 +1,46 @@
+"""A secret that a rank prints or sends appears in no report, diagnostics file or log of a real agent."""
+
+import sys
+
+from ciuic_api.agent_config import REDACT_ENV_PREFIX
+from ciuic_api.protocol import LogPattern
+from ciuic_trainer.agent.failure import LINE_CHARACTERS
+from ciuic_trainer.agent.log_watch import QUOTED_CHARACTERS
+from waiting import eventually
+
+from .agents import go
+from .conftest import NewAgent
+from .hub import Hub
+from .test_ranks import quiesced
+
+# The padding puts the token across the positions at which quoted lines are truncated.
+SCRIPT = f"""
+import os, pathlib, sys
+from ciuic_trainer.shared import messages
+assert not any(name.startswith("{REDACT_ENV_PREFIX}") for name in os.environ)
+token = os.environ["TOKEN"]
+socket = pathlib.Path(os.environ["CIUIC_SCRATCH_PATH"], "messages.sock")
+messages.Sender(socket).send(messages.Record(0, "Login", "denied for " + token))
+print("." * {QUOTED_CHARACTERS - 8} + token)
+error = "RuntimeError: https://bob:HIDDEN-password@hub.example " + os.environ["AWS_SECRET_ACCESS_KEY"]
+sys.exit(error.ljust({LINE_CHARACTERS - 8}, ".") + token)
+"""
+
+
+async def test_secrets_do_not_leave_the_pod(hub: Hub, new_agent: NewAgent) -> None:
+    token = "HIDDEN-0123456789-token"
+    environment = {"TOKEN": token, f"{REDACT_ENV_PREFIX}TOKEN": token, "AWS_SECRET_ACCESS_KEY": "HIDDEN-store-key"}
+    agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment)
+    ready = await quiesced(hub, agent, 1)
+    await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),)))
+    report = await hub.told(0, "the failure", lambda report: report.failure is not None)
+    diagnostics = agent.scratch / "evidence" / "a1-0.json"
+    await eventually("the diagnostics file exists", diagnostics.exists)
+    await agent.says("[agent] WARNING rank 0: Login: denied for ***")
+    await agent.says("[rank 0] RuntimeError")
+
+    assert report.log[0].line.endswith(".***"), "log rules match the original line and quote the redacted one"
+    assert report.remarks[0].message == "denied for ***"
+    for text in (repr(hub.reports[0]), diagnostics.read_text(), agent.log):
+        assert "RuntimeError: https://bob:***@hub.example ***" in text
+        assert "HIDDEN" not in text

@@ -1,0 +1,122 @@
+"""Secrets are masked in all their common spellings, and before text is split or truncated."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec.inspect
+import pytest
+from botocore.stub import Stubber
+
+from ciuic_api.agent_config import STORE_KEYS_ENV, StoreConfig
+from ciuic_api.protocol import AgentState, Owner, Report, RunState, StoreState
+from ciuic_trainer.agent import serving, store, store_keys
+from ciuic_trainer.agent.rank_output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
+from ciuic_trainer.shared import redaction
+from ciuic_trainer.shared.redaction import redact, redact_bytes, redact_report, register_secret
+
+
+@pytest.fixture(autouse=True)
+def no_registered_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redaction, "_secrets", set())
+
+
+@pytest.mark.parametrize(
+    ("secrets", "text", "expected"),
+    [
+        (["hunter22\n"], "bad token hunter22, hunter22", "bad token ***, ***"),
+        (["ab/cd+e f"], "ab%2Fcd%2Be%20f ab/cd%2Be%20f ab%2Fcd%2Be+f", "*** *** ***"),
+        (['pä"ss\\word'], r'p\u00e4\"ss\\word pä"ss\\word', "*** ***"),
+        (["first-line\nsecond-line"], "got second-line", "got ***"),
+        (["abcdefgh", "efghijkl", "abcdef"], "<abcdefghijkl>", "<***>"),
+        (["postgres://bob:hunter%4022@db/x"], "wrong password hunter@22", "wrong password ***"),
+        (["", "1", "false"], "step 1: false", "step 1: false"),
+        ([], "get https://bob:p@ss@hub.example/x@y", "get https://bob:***@hub.example/x@y"),
+        ([], "redis://:pw@cache:6379", "redis://:***@cache:6379"),
+        ([], "https://token@git.example/repo", "https://***@git.example/repo"),
+        ([], "http://host:80/a@b, bob@example.com", "http://host:80/a@b, bob@example.com"),
+    ],
+)
+def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, expected: str) -> None:
+    for secret in secrets:
+        register_secret(secret)
+    assert redact(text) == redact(expected) == expected
+
+
+@pytest.mark.parametrize("secret", [b"SECRETSECRET", b"https://bob:PASSWORD@hub"])
+@pytest.mark.parametrize("boundary", [LINE_BYTES, 2 * LINE_BYTES - LOOKAHEAD_BYTES, 2 * LINE_BYTES])
+def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) -> None:
+    register_secret("SECRETSECRET")
+    line = b"\xff" * (boundary - 10) + secret + b"." * 2 * LINE_BYTES
+    reader, writer = os.pipe()
+    os.write(writer, line)
+    os.close(writer)
+    pieces = list(RankOutput(reader).lines())
+    assert len(pieces) > 1
+    assert b"".join(map(redact_bytes, pieces)) == redact_bytes(line) != line
+
+
+def test_the_termination_message_is_redacted(tmp_path: Path) -> None:
+    path = tmp_path / "termination-log"
+    serving.redact_termination_message(path)
+    assert not path.exists()
+    path.write_text("cannot get https://bob:password@hub")
+    serving.redact_termination_message(path)
+    assert path.read_text() == "cannot get https://bob:***@hub"
+
+
+def test_identifiers_in_a_report_are_not_masked() -> None:
+    register_secret("team-a")
+    owner = Owner(uid="1", cluster="c", namespace="team-a")
+    run = RunState(store=StoreState.OK, message="user team-a", refused=("team-a",), owner=owner)
+    report = Report(boot="b", sequence=1, incarnation=0, attempt=1, state=AgentState.QUIESCED, run=run)
+    assert redact_report(report).run == RunState(store=StoreState.OK, message="user ***", refused=("***",), owner=owner)
+
+
+def find_string_fields(name: str, kind: msgspec.inspect.Type) -> Iterator[str]:
+    match kind:
+        case msgspec.inspect.StrType():
+            yield name
+        case msgspec.inspect.StructType():
+            for field in kind.fields:
+                yield from find_string_fields(field.name, field.type)
+        case msgspec.inspect.UnionType():
+            for member in kind.types:
+                yield from find_string_fields(name, member)
+        case msgspec.inspect.CollectionType():
+            yield from find_string_fields(name, kind.item_type)
+
+
+def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
+    identifiers = {
+        *("address", "boot", "certificate", "cluster", "code", "contract", "frames", "group", "name", "namespace"),
+        *("operation", "pattern", "phase", "place", "process_state", "reason", "rendezvous", "uid"),
+    }
+    fields = set(find_string_fields("", msgspec.inspect.type_info(Report)))
+    assert fields - identifiers == redaction.REPORT_TEXT_FIELDS
+
+
+def mount_store_keys(directory: Path, version: str) -> None:
+    (directory / version).mkdir()
+    (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-key-id")
+    (directory / version / "AWS_SECRET_ACCESS_KEY").write_text(f"{version}-secret")
+    (directory / store_keys.VERSION).unlink(missing_ok=True)
+    (directory / store_keys.VERSION).symlink_to(version)
+
+
+def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
+    mount_store_keys(tmp_path, "old")
+    credentials = store_keys.session().get_credentials()
+    mount_store_keys(tmp_path, "new")
+    credentials.get_frozen_credentials()
+    assert redact("old-secret new-secret new-key-id") == "*** *** ***"
+
+
+def test_store_errors_are_redacted_before_truncation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
+    mount_store_keys(tmp_path, "old")
+    client = store.Store(StoreConfig(bucket="bucket", prefix="run"))
+    with Stubber(client._client) as responses, pytest.raises(store.Refused, match=r"\.\*\*\*"):
+        responses.add_client_error("get_object", "AccessDenied", "." * (store.SAID_CHARACTERS - 8) + "old-secret")
+        client.get("key")
