@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from ciuic_api.lineage import CheckpointId
@@ -114,3 +115,16 @@ def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:
     reserved.close()
     held = next(path.name for path in sorted(tmp_path.iterdir()) if path.read_bytes()[HEADER_BYTES:][:1] == b"\x08")
     assert locked and held not in locked
+
+
+def test_an_unlocked_read_that_never_starts_closes_its_file(tmp_path: Path) -> None:
+    def count_open_buffers() -> int:
+        return sum(Path(file.path).is_relative_to(tmp_path) for file in psutil.Process().open_files())
+
+    buffers = tier(tmp_path, 0)
+    buffers.prepare(SHARD_BYTES, RANKS)
+    write(buffers, 1)
+    with pytest.raises(ConnectionResetError), buffers.open_unlocked(buffers.held()[0].checkpoint, PAGE_BYTES):
+        assert count_open_buffers() == 1
+        raise ConnectionResetError
+    assert count_open_buffers() == 0

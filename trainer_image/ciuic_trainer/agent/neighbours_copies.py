@@ -105,17 +105,16 @@ class Copies:
         if tier is None or checkpoint is None:
             return web.Response(status=404)
         try:
-            held, pieces = tier.glimpse(checkpoint, PIECE_BYTES)
+            with tier.open_unlocked(checkpoint, PIECE_BYTES) as (held, pieces):
+                response = web.StreamResponse(headers={CHECKSUM: str(held.crc32), DUE: str(int(held.persist))})
+                response.content_length = held.size_bytes
+                response.force_close()  # it may end early
+                await response.prepare(request)
+                for piece in pieces:
+                    await response.write(piece)
+                    await asyncio.sleep(0)  # a fast connection would keep the agent from everything else
         except NotHeld:
             return web.Response(status=404)
-        response = web.StreamResponse(headers={CHECKSUM: str(held.crc32), DUE: str(int(held.persist))})
-        response.content_length = held.size_bytes
-        response.force_close()  # it may end early
-        await response.prepare(request)
-        with closing(pieces):
-            for piece in pieces:
-                await response.write(piece)
-                await asyncio.sleep(0)  # a fast connection would keep the agent from everything else
         return response
 
     # --- keeping --------------------------------------------------------------------------------------------------

@@ -16,8 +16,8 @@ import mmap
 import os
 import struct
 import zlib
-from collections.abc import Generator, Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -296,15 +296,22 @@ class MemoryTier:
             buffer.close()
         raise NotHeld(f"checkpoint {checkpoint} is not in memory")
 
-    def glimpse(self, checkpoint: CheckpointId, piece_bytes: int) -> tuple[Held, Generator[bytes, None, None]]:
-        """The payload for a reader that holds nobody up: it ends early where the buffer is written over meanwhile."""
+    @contextmanager
+    def open_unlocked(self, checkpoint: CheckpointId, piece_bytes: int) -> Iterator[tuple[Held, Iterator[bytes]]]:
+        """Open a checkpoint without blocking its writer, and yield its header and an iterator over its payload.
+
+        The iterator ends early if the buffer is overwritten. Raises NotHeld if the checkpoint is not in memory.
+        """
         for path in self._paths:
-            with suppress(FileNotFoundError):
-                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                held = _read_header(descriptor)
+            try:
+                file = path.open("rb", buffering=0)
+            except FileNotFoundError:
+                continue
+            with file:
+                held = _read_header(file.fileno())
                 if held is not None and held.checkpoint == checkpoint and self._is_ours(held):
-                    return held, _pieces(descriptor, held, piece_bytes)
-                os.close(descriptor)
+                    yield held, _read_pieces(file.fileno(), held, piece_bytes)
+                    return
         raise NotHeld(f"checkpoint {checkpoint} is not in memory")
 
     def open_verified(self, checkpoint: CheckpointId) -> tuple[Pinned, memoryview]:
@@ -372,16 +379,13 @@ def _read_header(descriptor: int) -> Held | None:
     )
 
 
-def _pieces(descriptor: int, held: Held, piece_bytes: int) -> Generator[bytes, None, None]:
-    """Closes the descriptor. What is written over right now may still be in the last piece: the checksum tells."""
-    try:
-        for start in range(0, held.size_bytes, piece_bytes):
-            now = _read_header(descriptor)
-            if now is None or now.checkpoint != held.checkpoint:
-                return
-            yield os.pread(descriptor, min(piece_bytes, held.size_bytes - start), HEADER_BYTES + start)
-    finally:
-        os.close(descriptor)
+def _read_pieces(descriptor: int, held: Held, piece_bytes: int) -> Iterator[bytes]:
+    """Yield the payload until it is overwritten. The last piece may be torn, so the reader must verify the checksum."""
+    for start in range(0, held.size_bytes, piece_bytes):
+        current = _read_header(descriptor)
+        if current is None or current.checkpoint != held.checkpoint:
+            return
+        yield os.pread(descriptor, min(piece_bytes, held.size_bytes - start), HEADER_BYTES + start)
 
 
 def _allocate(descriptor: int, size_bytes: int) -> None:
