@@ -329,3 +329,15 @@ def test_a_shard_whose_last_answer_was_lost_is_not_sent_again(
     monkeypatch.setattr(URLLib3Session, "send", impatient)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"
+
+
+def test_listings_include_all_pages(s3: Gateway, credentials: None) -> None:
+    client = Store(s3.config())
+    keys = [f"paged/{name}/file" for name in "abcde"]
+    for key in keys:
+        client.put(key, b"x")
+    client._client.meta.events.register(
+        "provide-client-params.s3.ListObjectsV2", lambda params, **_: params.update(MaxKeys=2)
+    )
+    assert [entry.key for entry in client.list("paged/")] == keys
+    assert client.folders("paged/") == tuple("abcde")

@@ -182,28 +182,15 @@ class Store:
         return str(answer["ETag"])
 
     def list(self, prefix: str) -> list[Listed]:
-        found: list[Listed] = []
-        token: dict[str, str] = {}
-        while True:
-            page = self._call("list_objects_v2", Prefix=prefix, **token)
-            found += [
-                Listed(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"])
-                for entry in page.get("Contents", ())
-            ]
-            if not page.get("IsTruncated"):
-                return found
-            token = {"ContinuationToken": page["NextContinuationToken"]}
+        entries = self._call("list_objects_v2", Prefix=prefix).get("Contents", ())
+        return [
+            Listed(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"]) for entry in entries
+        ]
 
     def folders(self, prefix: str) -> tuple[str, ...]:
-        """The names right below a prefix that ends with a slash, of what has something below it."""
-        found = []
-        token: dict[str, str] = {}
-        while True:
-            page = self._call("list_objects_v2", Prefix=prefix, Delimiter="/", **token)
-            found += [entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in page.get("CommonPrefixes", ())]
-            if not page.get("IsTruncated"):
-                return tuple(found)
-            token = {"ContinuationToken": page["NextContinuationToken"]}
+        """Return the names of the directories directly below `prefix`, which must end with a slash."""
+        entries = self._call("list_objects_v2", Prefix=prefix, Delimiter="/").get("CommonPrefixes", ())
+        return tuple(entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in entries)
 
     def delete(self, key: str) -> None:
         """One at a time: not every store knows the call for many."""
@@ -237,12 +224,11 @@ class Store:
         self.parts_taken += http_response.status_code < 300
 
     def unfinished(self, prefix: str) -> tuple[Unfinished, ...]:
-        """The first thousand; none where the store does not list them, or does not let this job see them."""
+        """List incomplete multipart uploads. The result is empty if the store cannot list them or denies access."""
         try:
-            page = self._call("list_multipart_uploads", Prefix=prefix)
+            found = self._call("list_multipart_uploads", Prefix=prefix).get("Uploads", ())
         except StoreError:
             return ()
-        found = page.get("Uploads", ())
         return tuple(Unfinished(entry["Key"], entry["UploadId"], entry["Initiated"]) for entry in found)
 
     def abort(self, upload: Unfinished) -> None:
@@ -287,7 +273,10 @@ class Store:
             raise Unreachable(f"{self._where} broke off while {key} was read: {error}") from error
 
     def _call(self, name: str, **arguments: Any) -> Any:
+        """Call an S3 operation, merging all pages if it is a listing. Raises StoreError."""
         try:
+            if self._client.can_paginate(name):
+                return self._client.get_paginator(name).paginate(Bucket=self.bucket, **arguments).build_full_result()
             return getattr(self._client, name)(Bucket=self.bucket, **arguments)
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translated(error, str(arguments.get("Key", ""))) from error
