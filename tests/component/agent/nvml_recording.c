@@ -27,7 +27,7 @@ static void play(void) {
     fclose(file);
 }
 static long number(void *device) { return (long)device - 1; }
-int nvmlInit_v2(void) { play(); return 0; }
+int nvmlInitWithFlags(unsigned flags) { play(); return 0; }
 int nvmlDeviceGetCount_v2(unsigned *found) { *found = count; return 0; }
 static int is_absent(unsigned index) { return !strcmp(gpus[index].action, "absent"); }
 int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {

@@ -11,10 +11,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict
+from pynvml import NVMLError
 
 from ciuic_api.protocol import GpuFault
 
-from .nvml import LOST_XID, GpuState, Nvml, NvmlError, Xid
+from .nvml import LOST_XID, GpuState, Nvml, Xid
 
 logger = logging.getLogger(__name__)
 
@@ -60,18 +61,18 @@ class GpuWatch:
     def _look(self) -> None:
         try:
             nvml = Nvml()
-            states = self._answer(nvml.states)
+            states = self._answer(nvml.read_states)
             while True:
                 self._note(states)
                 began = time.monotonic()
-                event = self._answer(lambda: nvml.wait(int(LOOK_SECONDS * 1000)))
+                event = self._answer(lambda: nvml.wait_for_xid(int(LOOK_SECONDS * 1000)))
                 if event is None and time.monotonic() - began < LOOK_SECONDS / 2:
                     time.sleep(LOOK_SECONDS)  # the driver can not wait: a GPU is lost, or has no events
                 if event is not None:
                     self._hear(event)
                     self._note(states)  # at once: after such an error the next question may get no answer
-                states = self._answer(nvml.states)
-        except (OSError, NvmlError) as error:
+                states = self._answer(nvml.read_states)
+        except NVMLError as error:
             logger.warning("GPUs are not watched: %s", error)
 
     def _answer(self, ask: Callable[[], Answer]) -> Answer:

@@ -1,69 +1,24 @@
-"""The ten functions of NVIDIA's management library that `gpu_watch` uses. It comes with the driver, into each pod with a GPU.
+"""GPU health queries through the NVIDIA Management Library (NVML).
 
-What is asked here opens no context on a GPU. Each call may block while a driver hangs: call it in a thread of its own.
+These queries do not create a CUDA context. Any of them can block while the driver hangs, so use a dedicated thread.
 """
 
 import ctypes
-from collections.abc import Container
-from ctypes import Structure, Union, byref, c_int, c_longlong, c_uint, c_ulonglong, c_void_p
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
-LIBRARY = "libnvidia-ml.so.1"
-RECOVERY_ACTION_FIELD = 230
-UNSIGNED = 1
-XID_EVENT = 8
+import pynvml
+from pynvml import NVMLError
+
 LOST_XID = 79
-"""How the driver tells that a GPU does not answer on its bus any more."""
-GPU_IS_LOST = 15
-NO_HANDLE = (GPU_IS_LOST, 16, 999)
-"""Of a GPU that has fallen off the bus, that needs a reset, or that the driver calls an unknown error."""
-ANY_ERROR = range(1, 1000)
-UNCORRECTED, SINCE_LOADED = 1, 0
-
-
-class NvmlError(Exception):
-    def __init__(self, function: str, code: int) -> None:
-        super().__init__(f"{function} answered {code}")
-        self.code = code
-
-
-class _Value(Union):
-    _fields_ = (("unsigned", c_uint), ("long", c_ulonglong))
-
-
-class _FieldValue(Structure):
-    _fields_ = (
-        ("field", c_uint),
-        ("scope", c_uint),
-        ("timestamp", c_longlong),
-        ("latency_microseconds", c_longlong),
-        ("type", c_uint),
-        ("code", c_uint),
-        ("value", _Value),
-    )
-
-
-class _Event(Structure):
-    _fields_ = (
-        ("device", c_void_p),
-        ("type", c_ulonglong),
-        ("data", c_ulonglong),
-        ("gpu_instance", c_uint),
-        ("compute_instance", c_uint),
-    )
-
-
-class _Memory(Structure):
-    _fields_ = (("total", c_ulonglong), ("free", c_ulonglong), ("used", c_ulonglong))
-
-
-class _Utilisation(Structure):
-    _fields_ = (("gpu", c_uint), ("memory", c_uint))
+"""The driver reports this XID when a GPU has fallen off the bus."""
+UNAVAILABLE_GPU_ERRORS = (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED, pynvml.NVML_ERROR_UNKNOWN)
 
 
 @dataclass(frozen=True)
 class Xid:
-    """A critical error that the driver tells of."""
+    """A critical error that the driver reported for one GPU."""
 
     gpu: int
     number: int
@@ -71,77 +26,92 @@ class Xid:
 
 @dataclass(frozen=True, kw_only=True)
 class GpuUse:
-    """Zeros where the driver does not say."""
+    """The usage counters of one GPU. A counter that the driver does not provide is 0."""
 
     used_bytes: int = 0
     total_bytes: int = 0
     busy_percent: int = 0
     uncorrected_errors: int = 0
-    """Of its memory, since the driver was loaded."""
+    """The number of uncorrected ECC errors since the driver was loaded."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GpuState:
+    """The health and usage of one GPU."""
+
     use: GpuUse = GpuUse()
     lost: bool = False
     recovery: int = 0
-    """What the driver wants done before the GPU can be used again; 0 also where it does not say."""
+    """The action required before the GPU is usable again (`nvmlDeviceGpuRecoveryAction_t`), or 0 if none is known."""
 
 
 class Nvml:
+    """An NVML session that is subscribed to the XID errors of all visible GPUs."""
+
     def __init__(self) -> None:
-        """Raises OSError where there is no driver, NvmlError where it does not answer well."""
-        self._library = ctypes.CDLL(LIBRARY)
-        self._call("nvmlInit_v2")
-        count = c_uint()
-        self._call("nvmlDeviceGetCount_v2", byref(count))
-        self._devices: list[c_void_p] = []
-        self._events = c_void_p()
-        self._call("nvmlEventSetCreate", byref(self._events))
-        for index in range(count.value):
-            device = c_void_p()
-            lost = self._call("nvmlDeviceGetHandleByIndex_v2", c_uint(index), byref(device), but=NO_HANDLE)
-            if not lost:
-                events = c_ulonglong(XID_EVENT)
-                self._call("nvmlDeviceRegisterEvents", device, events, self._events, but=ANY_ERROR)
-            self._devices.append(device)
+        """Open the session. Raises NVMLError if the driver is missing or cannot be initialized."""
+        pynvml.nvmlInit()
+        self._events = pynvml.nvmlEventSetCreate()
+        self._devices = [self._open_device(index) for index in range(pynvml.nvmlDeviceGetCount())]
 
-    def states(self) -> tuple[GpuState, ...]:
-        return tuple(self._state(device) for device in self._devices)
+    def read_states(self) -> tuple[GpuState, ...]:
+        """Return the state of each GPU, in index order."""
+        return tuple(_read_state(device) for device in self._devices)
 
-    def _state(self, device: c_void_p) -> GpuState:
-        if device.value is None:
-            return GpuState(lost=True)
-        asked = _FieldValue(field=RECOVERY_ACTION_FIELD)
-        code = self._call("nvmlDeviceGetFieldValues", device, c_int(1), byref(asked), but=ANY_ERROR)
-        known = code == 0 and asked.code == 0 and asked.type == UNSIGNED
-        lost = GPU_IS_LOST in (code, asked.code)
-        return GpuState(
-            use=GpuUse() if lost else self._use(device), lost=lost, recovery=int(asked.value.unsigned) if known else 0
-        )
-
-    def _use(self, device: c_void_p) -> GpuUse:
-        memory, busy, errors = _Memory(), _Utilisation(), c_ulonglong()
-        self._call("nvmlDeviceGetMemoryInfo", device, byref(memory), but=ANY_ERROR)
-        self._call("nvmlDeviceGetUtilizationRates", device, byref(busy), but=ANY_ERROR)
-        kind = c_int(UNCORRECTED), c_int(SINCE_LOADED)
-        self._call("nvmlDeviceGetTotalEccErrors", device, *kind, byref(errors), but=ANY_ERROR)
-        return GpuUse(
-            used_bytes=memory.used, total_bytes=memory.total, busy_percent=busy.gpu, uncorrected_errors=errors.value
-        )
-
-    def wait(self, milliseconds: int) -> Xid | None:
-        """The next one of any GPU."""
-        event = _Event()
-        code = self._call("nvmlEventSetWait_v2", self._events, byref(event), c_uint(milliseconds), but=ANY_ERROR)
-        if code or event.type != XID_EVENT:
+    def wait_for_xid(self, timeout_milliseconds: int) -> Xid | None:
+        """Return the next XID error of any GPU, or None on a timeout or a driver error."""
+        try:
+            event = pynvml.nvmlEventSetWait(self._events, timeout_milliseconds)
+        except NVMLError:
             return None
-        gpu = next((index for index, device in enumerate(self._devices) if device.value == event.device), 0)
-        return Xid(gpu, int(event.data))
+        if event.eventType != pynvml.nvmlEventTypeXidCriticalError:
+            return None
+        indexes = {_get_address(device): index for index, device in enumerate(self._devices)}
+        return Xid(indexes.get(_get_address(event.device), 0), event.eventData)
 
-    def _call(self, name: str, *arguments: object, but: Container[int] = ()) -> int:
-        """Raises NvmlError for all codes `but` these and success."""
-        code = int(getattr(self._library, name)(*arguments))
-        if code and code not in but:
-            raise NvmlError(name, code)
-        return code
+    def _open_device(self, index: int) -> Any:
+        """Subscribe to a GPU's errors and return its handle, or None if the GPU is unavailable."""
+        try:
+            device = pynvml.nvmlDeviceGetHandleByIndex(index)
+        except NVMLError as error:
+            if error.value in UNAVAILABLE_GPU_ERRORS:
+                return None
+            raise
+        with suppress(NVMLError):  # not every GPU supports events
+            pynvml.nvmlDeviceRegisterEvents(device, pynvml.nvmlEventTypeXidCriticalError, self._events)
+        return device
+
+
+def _get_address(device: Any) -> int | None:
+    """Return a comparable value for a handle. Two ctypes pointers to the same address are not equal."""
+    return ctypes.cast(device, ctypes.c_void_p).value
+
+
+def _read_state(device: Any) -> GpuState:
+    if device is None:
+        return GpuState(lost=True)
+    recovery = 0
+    try:
+        (field,) = pynvml.nvmlDeviceGetFieldValues(device, [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
+        code = field.nvmlReturn
+        if code == pynvml.NVML_SUCCESS and field.valueType == pynvml.NVML_VALUE_TYPE_UNSIGNED_INT:
+            recovery = field.value.uiVal
+    except NVMLError as error:
+        code = error.value
+    if code == pynvml.NVML_ERROR_GPU_IS_LOST:
+        return GpuState(lost=True)
+    return GpuState(use=_read_usage(device), recovery=recovery)
+
+
+def _read_usage(device: Any) -> GpuUse:
+    counters: dict[str, int] = {}
+    with suppress(NVMLError):
+        memory = pynvml.nvmlDeviceGetMemoryInfo(device)
+        counters.update(used_bytes=memory.used, total_bytes=memory.total)
+    with suppress(NVMLError):
+        counters["busy_percent"] = pynvml.nvmlDeviceGetUtilizationRates(device).gpu
+    with suppress(NVMLError):
+        counters["uncorrected_errors"] = pynvml.nvmlDeviceGetTotalEccErrors(
+            device, pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, pynvml.NVML_VOLATILE_ECC
+        )
+    return GpuUse(**counters)
