@@ -19,8 +19,9 @@ from ciuic_api.protocol import Evidence, Report, Stack
 from ciuic_cli.evidence import printing, slots
 from ciuic_operator.planner.hanging import EVIDENCE_SECONDS
 from ciuic_trainer.agent import stacks
-from ciuic_trainer.agent.evidence import CHILDREN, Subject, collect
+from ciuic_trainer.agent.evidence import CHILDREN, collect
 from ciuic_trainer.agent.evidence import _cpu_seconds as cpu_seconds
+from ciuic_trainer.agent.local_ranks import Subject
 from ciuic_trainer.agent.witness import KEPT, Witness
 from waiting import eventually
 

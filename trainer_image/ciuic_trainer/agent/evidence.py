@@ -5,9 +5,8 @@ Nothing here needs a rank to do anything but to answer for its collectives, and 
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from ciuic_api.protocol import Stack
 from ciuic_trainer.shared import collectives, container_memory
 
 from . import stacks
+from .local_ranks import Subject
 from .processes import descendants
 
 BETWEEN_SECONDS = 1.0
@@ -37,17 +37,6 @@ POD_FILES = (
     "/proc/meminfo",
 )
 """Of cgroup v2, then v1; what is not there is left out."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Subject:
-    rank: int
-    pid: int | None
-    """None: its process has ended."""
-    exit_code: int | None
-    collectives_file: Path
-    progress: Mapping[str, Any]
-    lines: Sequence[str]
 
 
 def known(subjects: Sequence[Subject]) -> dict[str, Any]:

@@ -3,15 +3,16 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable
-from dataclasses import asdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
 
 from ciuic_api.protocol import AgentFailure, Directive, Metrics, PhaseTime, RankState, Remark, Rollback
 from ciuic_trainer.shared import chaos, container_memory, messages
 from ciuic_trainer.shared.progress import Progress, ProgressReader
 
 from . import forking
-from .evidence import Subject
 from .forking import ForkServer
 from .launch import Launch
 from .log_watch import LogWatch
@@ -20,6 +21,19 @@ from .processes import Ranks
 from .reporting import Pace, Start, rank_failure, rank_states, start_of
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Subject:
+    """The state of one rank at the time diagnostics are requested."""
+
+    rank: int
+    pid: int | None
+    """The process ID, or None if the process has exited."""
+    exit_code: int | None
+    collectives_file: Path
+    progress: Mapping[str, Any]
+    lines: Sequence[str]
 
 
 class LocalRanks:

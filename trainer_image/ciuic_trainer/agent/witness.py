@@ -16,7 +16,7 @@ from ciuic_api.protocol import Evidence, Stack
 from ciuic_trainer.shared.redaction import redact_document
 
 from . import evidence
-from .evidence import Subject
+from .local_ranks import Subject
 from .run_store import RunStore
 from .store import StoreError
 
