@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from ciuic_api.lineage import Attempt, CheckpointId, fork_steps
 from ciuic_api.protocol import DELETION_CONFIRMATION_SECONDS, Directive, Keep
-from ciuic_trainer.agent.records import merged, superfluous
+from ciuic_trainer.agent.records import merged
+from ciuic_trainer.agent.retention import find_expired
 
 if TYPE_CHECKING:
     from actor import Actor
@@ -136,6 +137,6 @@ class Uploading:
         if owner is None or owner.attempt != self.attempt:
             return
         attempts = merged(cluster.store.attempts.values(), self.lineage)
-        for checkpoint in superfluous(cluster.store.manifests, self.attempt, attempts, self.keep):
+        for checkpoint in find_expired(cluster.store.manifests, self.attempt, attempts, self.keep):
             cluster.truth.check_deletion(cluster, self.actor.uid, checkpoint)
             cluster.store.delete(checkpoint)

@@ -1,15 +1,13 @@
-"""The JSON beside a run's shards, and which checkpoints may be looked at or deleted. Pure; used by `run_store`."""
+"""The JSON beside a run's shards, and which checkpoints may be looked at. Pure; used by `run_store`."""
 
 import zlib
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from ciuic_api.lineage import Attempt, CheckpointId, chain, counts, on_lineage
-from ciuic_api.protocol import Keep
+from ciuic_api.lineage import Attempt, CheckpointId, on_lineage
 from ciuic_trainer.shared.shard_format import ShardFormatError, head
 
-NEWEST_KEPT = 2
 BLOCK_BYTES = 8 * 1024**2
 """A shard is read and checked in blocks, so that who needs a part of it reads little more than that."""
 
@@ -89,53 +87,3 @@ def best_of(payload: memoryview) -> CheckpointId | None:
     except (ShardFormatError, KeyError, TypeError):
         return None
     return msgspec.convert(noted, CheckpointId | None)
-
-
-def superfluous(
-    found: Iterable[CheckpointId],
-    tip: int,
-    attempts: Sequence[Attempt],
-    keep: Keep,
-    best: CheckpointId | None = None,
-) -> list[CheckpointId]:
-    """Checkpoints on the lineage of `tip` that may go, oldest first. What is on dead branches is left to the sweep."""
-    mine = on_lineage(found, tip, attempts)
-    stays = {best, *(attempt.restored for attempt in attempts)} | _archived(mine, keep.every_steps)
-    return [checkpoint for checkpoint in reversed(mine[_newest(keep) :]) if checkpoint not in stays]
-
-
-def broken_off(
-    shards: Iterable[CheckpointId], found: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt], keep: Keep
-) -> list[CheckpointId]:
-    """Of those that have shards, and no manifest since their deletion began, or never had one and are too old for it."""
-    without = on_lineage({*shards}.difference(found), tip, attempts)
-    newest = on_lineage(found, tip, attempts)[: _newest(keep)]
-    return [checkpoint for checkpoint in reversed(without) if newest and checkpoint < min(newest)]
-
-
-def _newest(keep: Keep) -> int:
-    return max(keep.last, NEWEST_KEPT)
-
-
-def _archived(newest_first: Sequence[CheckpointId], every_steps: int) -> set[CheckpointId | None]:
-    """The first at or after each multiple, so that one which was skipped there is made good by the next."""
-    if not every_steps:
-        return set()
-    firsts = {checkpoint.step // every_steps: checkpoint for checkpoint in newest_first}
-    return {checkpoint for multiple, checkpoint in firsts.items() if multiple > 0}
-
-
-def abandoned(found: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
-    """What no later attempt can use, oldest first: made by an attempt before `tip`, and on a dead branch.
-
-    Nothing where a link is missing: what then looks like a dead branch may be an ancestor.
-    """
-    links = chain(tip, attempts)
-    if not links or links[0].restored is not None:
-        return []
-    named = {attempt.restored for attempt in attempts}
-    return sorted(
-        checkpoint
-        for checkpoint in found
-        if checkpoint.attempt < tip and checkpoint not in named and not counts(checkpoint, tip, attempts)
-    )

@@ -25,13 +25,11 @@ from .records import (
     Damaged,
     Manifest,
     ShardRecord,
-    abandoned,
-    broken_off,
     merged,
     parse_checkpoint,
     read_manifest,
-    superfluous,
 )
+from .retention import find_abandoned, find_expired, find_incomplete
 from .shard_reader import Content, ShardReader
 from .store import Exists, Listed, Missing, Refused, Store, Unreachable, patiently
 
@@ -255,9 +253,9 @@ class RunStore:
         """Delete what is on the lineage and need not be kept, and what such a deletion left that was interrupted: one, and what
         it was, each time that the next is asked for."""
         attempts, manifests = merged(self.attempts(), lineage), self.checkpoints()
-        left = broken_off(self._with_shards(), manifests, tip, attempts, keep)
+        left = find_incomplete(self._with_shards(), manifests, tip, attempts, keep)
         best = self._best(on_lineage(manifests, tip, attempts))
-        for checkpoint in [*left, *superfluous(manifests, tip, attempts, keep, best)]:
+        for checkpoint in [*left, *find_expired(manifests, tip, attempts, keep, best)]:
             if self._delete(checkpoint, may_delete):
                 yield checkpoint
 
@@ -279,7 +277,7 @@ class RunStore:
             checkpoint = parse_checkpoint(upload.key.split("/")[-2])
             if upload.begun < before and checkpoint is not None and checkpoint.attempt < tip and may_delete():
                 self._store.abort(upload)
-        for checkpoint in abandoned(found, tip, attempts):
+        for checkpoint in find_abandoned(found, tip, attempts):
             is_old = all(entry.modified < before for entry in self._objects(checkpoint))
             if is_old and self._delete(checkpoint, may_delete):
                 yield checkpoint
