@@ -225,7 +225,7 @@ class Actor:
             self.send()
 
     def _worth_telling(self) -> tuple[object, ...]:
-        """What is reported at once when it changes, as in `runtime`; everything else waits for the next second."""
+        """What is reported at once when it changes, as in `reporter`; everything else waits for the next second."""
         exit_code = self.ranks.exit_code if self.ranks is not None else None
         asked = self.directive.evidence if self.directive is not None else 0
         return self.local, exit_code, self.restore_failed, self.checked, self.run, self.uploading.done, asked

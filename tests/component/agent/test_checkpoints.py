@@ -241,7 +241,7 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgen
     await hub.say(7, waits)  # late, from before it had the slot
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.go(2, choice.checkpoint, tiers=("s3", "s3"))
-    await spare.says("a spare: waits for a slot\n")
+    await spare.says("this pod is a spare and is waiting for a slot\n")
     await spare.says("slot 0 of 2\n")
 
 

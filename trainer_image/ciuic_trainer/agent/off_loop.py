@@ -1,8 +1,9 @@
-"""Work that blocks, done in a thread while the agent's loop goes on. Used by what `runtime` starts as tasks."""
+"""Helpers that connect worker threads to the agent's event loop."""
 
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
+from contextlib import suppress
 from typing import TypeVar
 
 Result = TypeVar("Result")
@@ -18,3 +19,23 @@ async def in_thread(threads: Executor, what: Callable[[], Result]) -> Result | E
     if not isinstance(error, Exception):
         raise error
     return error
+
+
+class Wakeup(asyncio.Event):
+    """An event that ends the sleep of a polling task early. Create it inside the running event loop."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._event_loop = asyncio.get_running_loop()
+
+    def set_threadsafe(self) -> None:
+        """Set the event from any thread. This does nothing once the loop is closed."""
+        with suppress(RuntimeError):
+            self._event_loop.call_soon_threadsafe(self.set)
+
+    async def wait_and_clear(self, timeout_seconds: float) -> None:
+        """Wait until the event is set or the timeout expires, then clear the event."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_seconds):
+                await self.wait()
+        self.clear()

@@ -24,11 +24,10 @@ TERMINATION_LOG = Path("/dev/termination-log")
 
 async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) -> int:
     runtime = Runtime(beginning)
-    hub = HubClient(beginning.config, token, runtime.report, runtime.hear)
-    runtime.changed = hub.changed
+    hub = HubClient(beginning.config, token, runtime.reporter.build_report, runtime.handle_directive)
     connection = asyncio.create_task(stay_connected(hub))
     try:
-        code = await runtime.run(asked_to_end)
+        code = await runtime.run(hub.changed, asked_to_end)
         await hub.last_word(LAST_WORD_SECONDS)
         return code
     finally:

@@ -1,0 +1,182 @@
+"""The I/O side of the supervisor: it observes the current attempt and executes the supervisor's effects."""
+
+import logging
+import time
+from concurrent.futures import Executor
+from pathlib import Path
+
+from ciuic_api.agent_config import CACHE_ENV
+from ciuic_api.protocol import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
+from ciuic_trainer.shared import messages
+
+from . import shared_memory, supervisor
+from .beginning import Beginning
+from .checkpoint_coordinator import CheckpointCoordinator
+from .gpu_watch import GpuWatch
+from .local_ranks import LocalRanks
+from .log_upload import LogUpload
+from .marker import Marker
+from .off_loop import Wakeup
+from .pod_state import PodState
+from .preload import Preload
+from .readiness import Readiness
+from .shard_cache import ShardCache
+from .store import Store
+from .supervisor import Effect, Facts
+from .witness import Witness
+
+logger = logging.getLogger(__name__)
+
+
+class AttemptRunner:
+    """Prepares this pod for each attempt, starts and stops its ranks, and records why they failed."""
+
+    def __init__(
+        self,
+        beginning: Beginning,
+        pod: PodState,
+        checkpoints: CheckpointCoordinator,
+        *,
+        marker: Marker,
+        threads: Executor,
+        wakeup: Wakeup,
+    ) -> None:
+        config, launch = pod.config, pod.launch
+        self._pod = pod
+        self._checkpoints = checkpoints
+        self._marker = marker
+        self._wakeup = wakeup
+        self._start_failure: AgentFailure | None = None
+        self.rendezvous: str | None = None
+        """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
+        self.ranks = LocalRanks(launch, beginning.fork_server, wakeup.set, wakeup.set_threadsafe)
+        self.readiness = Readiness(config.interface, threads, wakeup.set)
+        self.gpus = GpuWatch(wakeup.set_threadsafe)
+        self.diagnostics = Witness(checkpoints.store, launch.evidence_folder, threads, wakeup.set, self.gpus.evidence)
+        self._prefetcher: Preload | None = None
+        self._log_uploader: LogUpload | None = None
+        if config.store is not None:
+            cache_dir = beginning.environ.get(CACHE_ENV)
+            cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
+            self._prefetcher = Preload(config.store, cache)
+            if checkpoints.store is not None and launch.log_files:
+                self._log_uploader = LogUpload(Store(config.store), config.store.prefix, launch.log_folder)
+                self._log_uploader.start()
+
+    def observe(self) -> Facts:
+        """Collect the facts that the supervisor needs for its next step."""
+        processes, restorer = self.ranks.processes, self._checkpoints.restorer
+        return Facts(
+            ranks_alive=processes.alive(),
+            leftovers=len(processes.left_over()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
+            restored=restorer.restored,
+            restore_failed=restorer.failed is not None or self.setup_failure is not None,
+            uploads_done=self.flush_artifacts() and self._checkpoints.are_uploads_done(),
+            unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
+            importing=self.ranks.is_importing(time.monotonic()),
+        )
+
+    def execute(self, effect: Effect) -> None:
+        """Execute one effect of the supervisor. The caller must handle `Exit`."""
+        match effect:
+            case supervisor.Kill():
+                self.ranks.processes.kill()
+            case supervisor.Terminate():
+                self.ranks.processes.terminate()
+            case supervisor.Adopt():
+                self._begin_attempt()
+            case supervisor.Restore(directive):
+                self._checkpoints.switch_lineage(directive)
+                self._checkpoints.start_restore(directive)
+            case supervisor.Start(directive):
+                self._checkpoints.switch_lineage(directive)
+                self._start_ranks(directive)
+
+    def handle_rank_message(self, message: messages.RankMessage) -> None:
+        """Route a message from a rank to the component that it concerns."""
+        match message:
+            case messages.CheckpointWritten():
+                self._checkpoints.handle_checkpoint_written()
+            case messages.Profiled():
+                directory = self._pod.launch.folder(self._pod.local.attempt)
+                self.diagnostics.upload_profile(directory / Path(message.name).name)
+            case messages.RestoreFailed():
+                self._checkpoints.restorer.fail(message.failure)
+                self._wakeup.set()
+            case _:
+                self.ranks.hear(message)
+                self._wakeup.set()
+
+    def collect_diagnostics(self) -> None:
+        """Start collecting diagnostics if the operator has requested them or a rank has failed."""
+        directive, attempt = self._pod.directive, self._pod.local.attempt
+        if directive is None or directive.attempt != attempt or not self.ranks.processes.members:
+            return
+        if directive.evidence:
+            self.diagnostics.ask(attempt, directive.evidence, directive.slot, self.ranks.subjects)
+        if directive.finish or directive.stop:
+            return  # the ranks are killed on purpose, which must not hide the diagnostics of an earlier stall
+        if self.find_failure(time.monotonic()) is not None:
+            self.diagnostics.keep(attempt, directive.slot, self.ranks.subjects)
+
+    def flush_artifacts(self) -> bool:
+        """Trigger the final log upload once the ranks have exited, without blocking.
+
+        Returns whether all uploads of logs, profiles and diagnostics have ended, successfully or not.
+        """
+        logs_done = self._log_uploader is None or self._log_uploader.done(writing=self.ranks.processes.alive() > 0)
+        return logs_done and self.diagnostics.done()
+
+    @property
+    def setup_failure(self) -> AgentFailure | None:
+        """The local problem, if any, that prevented this pod from restoring or from starting its ranks."""
+        return self._checkpoints.restorer.broken or self._start_failure
+
+    def find_failure(self, now: float) -> AgentFailure | None:
+        """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds."""
+        pod = self._pod
+        if pod.interrupted_attempt and pod.interrupted_attempt == pod.local.attempt:
+            return AgentFailure(reason=AGENT_RESTARTED, message="the agent restarted; it may have run out of memory")
+        if pod.local.ranks_remain:
+            pids = self.ranks.processes.living()
+            return AgentFailure(reason=RANKS_REMAIN, message=f"processes {pids[:20]} did not exit after SIGKILL")
+        return self.setup_failure or self.ranks.failure(now)
+
+    def _is_stopping(self) -> bool:
+        if self._pod.is_terminating:
+            return True
+        directive = self._pod.directive
+        if directive is None:
+            return False
+        return directive.attempt > self._pod.local.attempt or directive.finish or directive.stop
+
+    def _begin_attempt(self) -> None:
+        pod, attempt = self._pod, self._pod.local.attempt
+
+        def is_waiting_to_start() -> bool:
+            return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
+
+        self.ranks.begin()
+        shared_memory.clear()
+        self.gpus.begin()
+        self._checkpoints.begin_attempt()
+        self._start_failure = None
+        pod.interrupted_attempt = 0
+        self.rendezvous = pod.launch.rendezvous()
+        self.readiness.begin(pod.get_tiers(), is_waiting_to_start)
+
+    def _start_ranks(self, directive: Directive) -> None:
+        try:
+            # The marker comes first, so that a restarted agent never starts the same attempt twice.
+            self._marker.write(directive.attempt)
+            count = self.ranks.start(directive)
+            if self._prefetcher is not None:
+                self._prefetcher.follow(self._pod.launch.data_folder(directive.attempt))
+        except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
+            message = f"the ranks could not be started: {error}"
+            logger.error(message)
+            fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
+            self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
+            return
+        origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
+        logger.info("attempt %s: %s ranks start %s", directive.attempt, count, origin)

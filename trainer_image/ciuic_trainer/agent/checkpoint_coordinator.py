@@ -1,0 +1,170 @@
+"""Coordination of the checkpoint workers: upload, restore, peer replication and scans of the run in S3."""
+
+import functools
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+
+from ciuic_api.protocol import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, UploadState
+
+from . import memory, neighbours_identity
+from .neighbours import Neighbours
+from .neighbours_copies import Copies
+from .neighbours_reading import read_shard
+from .off_loop import Wakeup, in_thread
+from .orders import Orders
+from .pod_state import PodState
+from .restoring import Restoring
+from .run_store import RunStore
+from .run_watch import RunWatch
+from .store import Refused, Store
+from .uploads import Uploads
+
+SCAN_INTERVAL_SECONDS = 2.0
+"""Slot 0 scans the run at this interval while an attempt is waiting to start."""
+
+
+class CheckpointCoordinator:
+    """Keeps this pod's checkpoint workers on the lineage of the current attempt."""
+
+    def __init__(self, pod: PodState, threads: Executor, on_change: Callable[[], None]) -> None:
+        """Create the workers and start the uploader. `on_change` is called on the event loop after a scan or restore."""
+        self._pod = pod
+        self._threads = threads
+        self._on_change = on_change
+        self._scan_requested = Wakeup()
+        self._lineage_attempt = 0
+        """The attempt whose lineage the memory tier and the uploader follow."""
+        self.store, store_error = _open_store(pod)
+        self.scanner = RunWatch(pod.config, pod.boot_id, self.store, store_error)
+        self.restorer = Restoring(self.store, threads, on_change)
+        self.replicator = Copies(pod.config, pod.launch)
+        self.peers = Neighbours(neighbours_identity.make(), pod.launch.address, self.replicator)
+        self._uploader: Uploads | None = None
+        if self.store is not None:
+            self._uploader = Uploads(
+                run=self.store,
+                world_size=pod.launch.world_size,
+                claim=self.scanner.claim,
+                owns=self.scanner.owns,
+                committing=self._invalidate_scan,
+                deletion_seconds=DELETION_CONFIRMATION_SECONDS,
+            )
+            self._uploader.start()
+
+    def apply_directive(self, directive: Directive, *, changed: bool) -> None:
+        """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""
+        if changed:
+            self._scan_requested.set()
+        self.replicator.hear(directive)
+        self.peers.know(directive.neighbours)
+        is_current = directive.attempt == self._pod.local.attempt
+        if is_current:
+            self.scanner.directive = directive
+        if self._uploader is None:
+            return
+        if is_current:
+            self._uploader.confirm(directive.attempt, directive.keep, time.monotonic())
+        tip = directive.attempt if is_current else directive.parent
+        if self.has_uploads_to_resume() and tip is not None:
+            self._assign_uploads(directive, tip, confirmed_at=-math.inf)
+        if directive.save is not None:
+            self._uploader.save(directive.save)
+
+    def begin_attempt(self) -> None:
+        """Clear the restore result, stop replicating the previous attempt and request a new scan."""
+        self.restorer.forget()
+        self.replicator.end()
+        self.scanner.directive = self._pod.directive
+        self._scan_requested.set()
+
+    def switch_lineage(self, directive: Directive) -> None:
+        """Follow the directive's lineage and discard in-memory checkpoints outside it. This acts once per attempt."""
+        if self._lineage_attempt == directive.attempt:
+            return
+        self._lineage_attempt = directive.attempt
+        # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
+        self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
+        memory.discard_dead_branches(self._pod.get_tiers(), directive)
+        self.replicator.begin(directive)
+
+    def start_restore(self, directive: Directive) -> None:
+        """Start loading the directive's checkpoint into the memory tier in the background."""
+        assert directive.restore is not None
+        checkpoint = directive.restore.checkpoint
+
+        def is_needed() -> bool:
+            return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
+
+        read_from_peer = None
+        if directive.restore.tier == "peer" and directive.token:  # there is no token if replication is disabled
+            peer = self.peers.listener_of(self.replicator.keeper(directive))
+            read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
+        self.restorer.start(checkpoint, self._pod.get_tiers(), is_needed, read_from_peer)
+
+    def handle_checkpoint_written(self) -> None:
+        """Wake replication and upload after a rank has written a checkpoint."""
+        self.peers.ask_soon()
+        if self._uploader is not None:
+            self._uploader.wake()
+
+    def get_upload_state(self) -> UploadState:
+        """Return the progress of checkpoint uploads."""
+        return self._uploader.state() if self._uploader is not None else UploadState()
+
+    def are_uploads_done(self) -> bool:
+        """Return whether the uploader has finished all work assigned to it."""
+        return self._uploader is None or self._uploader.done()
+
+    def has_unsaved_checkpoint(self) -> bool:
+        """Return whether memory holds a checkpoint that the operator may still request for upload."""
+        return self._uploader is not None and self._uploader.unsaved()
+
+    def has_uploads_to_resume(self) -> bool:
+        """Return whether the container has restarted and the uploader still needs a directive to resume its work."""
+        return self._uploader is not None and bool(self._pod.interrupted_attempt) and not self._uploader.attempt
+
+    async def scan_forever(self) -> None:
+        """On slot 0, scan the run in S3 whenever an attempt is waiting to start. This runs until it is canceled."""
+        while True:
+            if self._should_scan():
+                await in_thread(self._threads, functools.partial(self.scanner.look, self._pod.local.attempt))
+                self._on_change()
+            await self._scan_requested.wait_and_clear(SCAN_INTERVAL_SECONDS)
+
+    def _should_scan(self) -> bool:
+        directive = self._pod.directive
+        if directive is None or directive.slot != 0 or self._pod.config.store is None:
+            return False
+        return self._pod.local.state in (AgentState.QUIESCED, AgentState.RESTORING)
+
+    def _invalidate_scan(self) -> None:
+        """Repeat the scan, so that a waiting attempt can restore a checkpoint that was committed after the last scan."""
+        self.scanner.outdate()
+        self._scan_requested.set_threadsafe()
+
+    def _assign_uploads(self, directive: Directive, tip: int, *, confirmed_at: float) -> None:
+        if self._uploader is None:
+            return
+        orders = Orders(
+            attempt=tip,
+            slot=directive.slot,
+            lineage=directive.lineage,
+            tiers=self._pod.get_tiers(),
+            keep=directive.keep,
+            confirmed_at=confirmed_at,
+        )
+        self._uploader.order(orders)
+
+
+def _open_store(pod: PodState) -> tuple[RunStore | None, str]:
+    """Return the job's checkpoint store, if any, and an error message if its configuration is unusable."""
+    config = pod.config.store
+    if config is None:
+        return None, ""
+    try:
+        store = Store(config)
+    except Refused as error:
+        return None, str(error)
+    return RunStore(store, config.prefix, world_size=pod.launch.world_size, contract=pod.config.contract), ""

@@ -1,0 +1,108 @@
+"""Assembly of the reports that the agent sends to the operator."""
+
+import os
+import time
+
+from ciuic_api.lineage import CheckpointId
+from ciuic_api.protocol import AgentState, Report
+
+from . import memory
+from .attempt_runner import AttemptRunner
+from .checkpoint_coordinator import CheckpointCoordinator
+from .pod_state import PodState
+from .shortages import ShortageWatch
+
+
+class Reporter:
+    """Builds reports and detects the changes that must not wait for the next heartbeat."""
+
+    def __init__(
+        self, pod: PodState, runner: AttemptRunner, checkpoints: CheckpointCoordinator, resource_pressure: ShortageWatch
+    ) -> None:
+        self._pod = pod
+        self._runner = runner
+        self._checkpoints = checkpoints
+        self._resource_pressure = resource_pressure
+        self._sequence = 0
+        self._urgent_state: tuple[object, ...] = ()
+
+    def build_report(self) -> Report:
+        """Return the complete current state of this pod, with the next sequence number."""
+        pod, runner, checkpoints = self._pod, self._runner, self._checkpoints
+        ranks = runner.ranks
+        self._sequence += 1
+        now = time.monotonic()
+        # Uploads run concurrently, so the order matters: completion, then the last commit, then the scan.
+        # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
+        uploads_done = self._are_uploads_done()
+        upload = checkpoints.get_upload_state()
+        return Report(
+            boot=pod.boot_id,
+            sequence=self._sequence,
+            incarnation=pod.config.incarnation,
+            attempt=pod.local.attempt,
+            state=pod.local.state,
+            ranks=ranks.states(now),
+            failure=runner.find_failure(now),
+            held=self._list_local_checkpoints(),
+            kept=checkpoints.replicator.kept(),
+            run=checkpoints.scanner.seen,
+            restore_failed=checkpoints.restorer.failed,
+            restore_waits=checkpoints.restorer.waiting(now),
+            preflight=runner.readiness.checked,
+            rendezvous=runner.rendezvous,
+            listener=checkpoints.peers.listener,
+            neighbours=checkpoints.peers.seen(),
+            phase_times=ranks.phase_times(),
+            evidence=runner.diagnostics.newest,
+            log=ranks.log.seen(),
+            shortages=self._resource_pressure.told,
+            gpu_faults=runner.gpus.told,
+            load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
+            metrics=ranks.metrics(now),
+            rollback=ranks.rollback,
+            remarks=tuple(ranks.remarks.values()),
+            upload=upload,
+            ending=pod.is_terminating,
+            uploads_done=uploads_done,
+        )
+
+    def poll_urgent_change(self) -> bool:
+        """Return whether anything that must be reported immediately has changed since the last call."""
+        runner, ranks = self._runner, self._runner.ranks
+        previous = self._urgent_state
+        self._urgent_state = (
+            self._pod.local,
+            ranks.exit_codes(),
+            ranks.start_so_far(),
+            self._checkpoints.restorer.failed,
+            runner.setup_failure,
+            runner.readiness.checked,
+            self._checkpoints.scanner.seen,
+            self._are_uploads_done(),
+            runner.diagnostics.newest,
+            ranks.log.matched(),
+            self._resource_pressure.told,
+            runner.gpus.told,
+            ranks.rollback,
+            tuple(ranks.remarks.values()),
+        )
+        return self._urgent_state != previous
+
+    def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
+        """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
+        readiness = self._runner.readiness
+        if self._pod.local.state is AgentState.QUIESCED and readiness.checked is not None:
+            return readiness.verified
+        # An empty list while verification is still running would make the checkpoints look lost.
+        return memory.held(self._pod.get_tiers())
+
+    def _are_uploads_done(self) -> bool:
+        if self._runner.ranks.processes.alive():
+            return False
+        if self._checkpoints.store is None:
+            return True
+        # Flush first, so that the final log upload does not wait for the checkpoint uploads.
+        if not self._runner.flush_artifacts() or self._checkpoints.has_uploads_to_resume():
+            return False
+        return self._checkpoints.are_uploads_done()
