@@ -8,7 +8,7 @@ export PYTHONPATH := $(subst $(empty) $(empty),:,$(addprefix $(CURDIR)/,$(SOURCE
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test gen images demo demo-down bench step-times failures rivals scale soak
+.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures rivals scale soak
 
 help:       ## this list
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
@@ -21,6 +21,9 @@ check: setup ## lint, types, import contracts, unit, contract and sim tests: und
 
 test: setup ## every test level but soak and bench, on the local Kubernetes
 	$(IN_VENV) tools/test
+
+test-newest: setup ## apply the chart and the examples on the newest Kubernetes API server, built from source
+	$(IN_VENV) DEEPSEEKJOB_KUBERNETES=newest python -m pytest --timeout=3600 tests/component/operator/test_installation.py
 
 gen: setup  ## write what is generated from the models: CRD, docs, install.yaml
 	$(IN_VENV) python -m tools.gen

@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import pytest
+from localcluster.binaries import install_api_server
+from localcluster.layout import Layout
 from tools.python_environment import cache_folder
 
 from ciuic_api.crd import custom_resource_definition
@@ -38,6 +40,7 @@ class ApiServer:
     url: str
     kubeconfig: Path
     kubectl_path: str
+    helm_path: str
     process_id: int
 
     @contextmanager
@@ -72,21 +75,26 @@ def connected(command: list[str], **options: Any) -> subprocess.CompletedProcess
 
 
 @contextmanager
-def running(folder: Path) -> Iterator[ApiServer]:
+def running(folder: Path, version: str | None = None, *, install_crd: bool = True) -> Iterator[ApiServer]:
+    """Run an API server of the given Kubernetes version, by default that of the local cluster.
+
+    Services get loopback addresses, so the API server reaches a local webhook through its Service without kube-proxy.
+    """
+    binaries = {name: str(path) for name, path in install_api_server(Layout.from_environment(), version).items()}
     ports = free_ports(3)
     etcd_url, url = f"http://127.0.0.1:{ports[0]}", f"https://127.0.0.1:{ports[2]}"
     (folder / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
     subprocess.run(["openssl", "genrsa", "-out", str(folder / "sa.key"), "2048"], check=True, capture_output=True)
     etcd = [
-        binary("etcd"), "--data-dir", str(folder / "etcd"), "--unsafe-no-fsync", "--log-level=error",
+        binaries["etcd"], "--data-dir", str(folder / "etcd"), "--unsafe-no-fsync", "--log-level=error",
         "--listen-client-urls", etcd_url, "--advertise-client-urls", etcd_url,
         "--listen-peer-urls", f"http://127.0.0.1:{ports[1]}",
     ]  # fmt: skip
     server = [
-        binary("kube-apiserver"), f"--etcd-servers={etcd_url}", f"--secure-port={ports[2]}", "--bind-address=127.0.0.1",
+        binaries["kube-apiserver"], f"--etcd-servers={etcd_url}", f"--secure-port={ports[2]}", "--bind-address=127.0.0.1",
         f"--cert-dir={folder / 'certs'}", f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC",
         f"--service-account-key-file={folder / 'sa.key'}", f"--service-account-signing-key-file={folder / 'sa.key'}",
-        "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=10.97.0.0/24",
+        "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=127.97.0.0/24",
         "--endpoint-reconciler-type=none",
     ]  # fmt: skip
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
@@ -96,9 +104,10 @@ def running(folder: Path) -> Iterator[ApiServer]:
             processes.append(start(server, server_log, environment))
             wait_ready(url, processes, folder / "apiserver.log")
             kubeconfig = write_kubeconfig(folder, url)
-            found = ApiServer(url, kubeconfig, binary("kubectl"), processes[-1].pid)
-            found.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
-            until(lambda: "Established" in found.run(*ESTABLISHED).stdout)
+            found = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
+            if install_crd:
+                found.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
+                until(lambda: "Established" in found.run(*ESTABLISHED).stdout)
             # Which a controller would make.
             found.kubectl("create", "serviceaccount", "default")
             yield found

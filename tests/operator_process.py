@@ -59,7 +59,12 @@ def grant(api: ApiServer) -> Path:
             "subjects": [subject],
         }
         api.kubectl("create", "-f", "-", stdin={"apiVersion": "v1", "kind": "List", "items": [role, binding]})
-    token = api.kubectl("create", "token", ACCOUNT, "-n", RELEASE_NAMESPACE, "--duration=3h")
+    return write_account_kubeconfig(api, ACCOUNT)
+
+
+def write_account_kubeconfig(api: ApiServer, account: str) -> Path:
+    """Write a kubeconfig for a service account in the release namespace and return its path."""
+    token = api.kubectl("create", "token", account, "-n", RELEASE_NAMESPACE, "--duration=3h")
     config = json.loads(api.kubeconfig.read_text())
     config["users"][0]["user"] = {"token": token.strip()}
     path = api.kubeconfig.with_name("operator.kubeconfig")

@@ -27,6 +27,13 @@ serviceAccount:
 hub:
   port: 8443
 
+# Moves the label ciuic.io/checkpoint-path into spec.checkpoint.path. Jobs without that label do not use the webhook.
+webhook:
+  enabled: true
+  # The API server must reach the operator's pod on this port. Private GKE clusters allow 10250 by default.
+  # Choose another port on EKS Fargate, where the kubelet uses it.
+  port: 10250
+
 # /metrics, /healthz and /readyz.
 metrics:
   port: 8080

@@ -12,9 +12,6 @@ metadata:
     # A rank that dies, a pod that is deleted, a node that is lost: the job goes on from its newest checkpoint.
     # Without this label (or a spec.watchdog block) nothing is restarted.
     ciuic.io/watchdog: "true"
-    # Where checkpoints go. A URL is no legal label value; the chart's admission policy turns it into
-    # spec.checkpoint.path on the way in. On Kubernetes before 1.36 write it there, or as an annotation of this name.
-    ciuic.io/checkpoint-path: "s3://my-bucket/deepseek-ckpts"
 spec:
   nodes: 8 # rank pods
   ranksPerNode: 8 # training processes in each, one per GPU: 64 in all
@@ -44,6 +41,7 @@ spec:
       batches: 16
 
   checkpoint:
+    path: s3://my-bucket/deepseek-ckpts
     run: research/deepseek-moe-16b # outlives this object: a new job with the same run goes on where this one stopped
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     memory:

@@ -114,8 +114,8 @@ def _metadata() -> str:
             (
                 f"`{ANNOTATION_CHECKPOINT_PATH}`",
                 "label",
-                "Accepted where the chart's MutatingAdmissionPolicy is installed (Kubernetes 1.36 and later): it becomes"
-                " `spec.checkpoint.path`. Elsewhere the API server refuses a label that holds a URL.",
+                "The operator's webhook moves this label to `spec.checkpoint.path`. The operator must be running, and the"
+                " chart value `webhook.enabled` must be true (the default).",
             ),
             (
                 f"`{ANNOTATION_TAKE_OVER}`",

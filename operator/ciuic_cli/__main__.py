@@ -403,6 +403,8 @@ def _apply(cluster: Cluster, document: submitting.Json, force: bool) -> None:
                 " newest checkpoint"
             ) from error
         raise CliError(submitting.explain(error, document)) from error
+    except Unreachable as error:
+        raise Unreachable(f"{error}{submitting.suggest_spec_path(document)}") from error
     for warning in warnings:
         _warn(warning)
     what = f"{document['kind'].lower()} {document['metadata']['name']}"

@@ -1,6 +1,7 @@
 """Reading and checking a job's file before it is sent, and explaining what the server then refuses. Pure."""
 
 import difflib
+import re
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -195,15 +196,23 @@ def _dotted(location: Iterable[int | str]) -> str:
     return "spec" + "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
 
 
+def suggest_spec_path(document: Json) -> str:
+    """Return advice for a job whose checkpoint label was not converted, or "" if the job has no such label."""
+    path = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
+    if not path:
+        return ""
+    return (
+        f"\nThe label {ANNOTATION_CHECKPOINT_PATH} needs a running operator with the chart value webhook.enabled=true."
+        f"\nAlternatively, remove the label and set:\n\n  spec:\n    checkpoint:\n      path: {path}\n"
+    )
+
+
 def explain(error: Refused, document: Json) -> str:
     """The server's refusal in the words of the person who wrote the file."""
     label = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
-    if label and any(field.startswith("metadata.labels") for field, _ in error.causes):
-        return (
-            f"the API server refuses the label {ANNOTATION_CHECKPOINT_PATH}: a URL is no legal label value, and this"
-            " cluster lacks the chart's admission policy that turns it into spec.checkpoint.path (it needs Kubernetes 1.36"
-            f" and policies.install).\nWrite instead:\n\n  spec:\n    checkpoint:\n      path: {label}\n"
-        )
+    if label and any(field.startswith("metadata.labels") and str(label) in message for field, message in error.causes):
+        problem = f"the API server rejected the label {ANNOTATION_CHECKPOINT_PATH}: a URL is not a valid label value."
+        return problem + suggest_spec_path(document)
     if error.code == 409:
         return "\n".join(_conflict(field, message) for field, message in error.causes) or str(error)
     if error.code == 403 and not error.causes:
@@ -226,6 +235,8 @@ def _told(field: str, message: str) -> str:
     head, _, rest = message.partition(": ")
     if head == "Invalid value" and rest:
         value, separator, sentence = rest.partition(": ")
+        if separator and value in ('"integer"', '"number"', '"string"', '"boolean"', '"array"', '"object"'):
+            return sentence  # Older API servers report the field's type instead of its value.
         plain = separator and value not in ("", "object", "null") and " " not in value
         return f"{field} is {value}: {sentence}" if plain else _sentence_of(rest)
     if head == "Required value":
@@ -238,6 +249,5 @@ def _sentence_of(rest: str) -> str:
 
 
 def _policy(message: str) -> str:
-    """Only the sentence of an admission policy, without who denied what."""
-    _, marker, sentence = message.partition("denied request: ")
-    return sentence if marker else message
+    """Only the sentence of an admission policy or webhook, without who denied what."""
+    return re.split("denied (?:the )?request: ", message, maxsplit=1)[-1]

@@ -23,6 +23,7 @@ from .certificates import make_server, obtain_authority, server_context
 from .clock import machine_time
 from .errors import KubeError, LeaseRefused, NotFound, OperatorError
 from .kube import Kube
+from .label_webhook import serve_webhook
 from .lease import Lease
 from .metrics import Metrics
 from .probes import Probes
@@ -114,11 +115,15 @@ async def operate(
 
         authority = await unless(stop, insist("the hub's certificate authority", obtain))
         parts = assemble(chosen, kube, lease.held, metrics, cluster, authority)
+        tls = server_context(make_server(authority, chosen.hub_host, machine_time()))
+        if chosen.webhook_port is not None:
+            webhook = serve_webhook(kube, chosen.webhook_port, tls, authority.certificate_pem)
+            tasks["webhook"] = asyncio.create_task(webhook)
         tasks["pods"] = asyncio.create_task(parts.pods.run())
         tasks["nodes"] = asyncio.create_task(parts.nodes.run())
         await unless(stop, asyncio.wait_for(parts.pods.synced.wait(), None))
         await unless(stop, asyncio.wait_for(parts.nodes.synced.wait(), None))
-        await parts.hub.start(chosen.hub_port, server_context(make_server(authority, chosen.hub_host, machine_time())))
+        await parts.hub.start(chosen.hub_port, tls)
         await unless(stop, insist("jobs", kube.list_job_keys))
         tasks["sweep"] = asyncio.create_task(parts.sweep.run())
         tasks["alerts"] = asyncio.create_task(parts.alerts.run())

@@ -46,6 +46,8 @@ NAMESPACES = Resource("", "v1", "namespaces")
 SECRETS = Resource("", "v1", "secrets")
 LEASES = Resource("coordination.k8s.io", "v1", "leases")
 TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
+WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
+LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +71,7 @@ RULES = (
     Rule(group="", resource="events", verbs=("create", "list")),
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
     Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
+    Rule(group=WEBHOOKS.group, resource=WEBHOOKS.plural, verbs=("get", "patch"), names=(LABEL_WEBHOOK_NAME,)),
     # A create cannot be limited by name: the name is not known when the right is checked.
     Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
     Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
@@ -313,6 +316,18 @@ class Kube:
 
     async def create_secret(self, namespace: str, body: JsonObject) -> JsonObject:
         return _decode_object(await self._write("POST", SECRETS.path(namespace), body))
+
+    async def ensure_webhook_ca_bundle(self, ca_bundle: str) -> None:
+        """Set the label webhook's CA bundle (base64-encoded PEM) if it differs. Raises NotFound if it is not installed."""
+        path = WEBHOOKS.path(name=LABEL_WEBHOOK_NAME)
+        configuration = _decode_object(await self._transport.call("GET", path))
+        patch: list[JsonObject] = [
+            {"op": "add", "path": f"/webhooks/{index}/clientConfig/caBundle", "value": ca_bundle}
+            for index, webhook in enumerate(configuration.get("webhooks", ()))
+            if webhook["clientConfig"].get("caBundle") != ca_bundle
+        ]
+        if patch:
+            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
 
     # ---- the Lease itself, which has to be written before it is held
 

@@ -32,6 +32,8 @@ class Settings:
     hub_port: int = 8443
     hub_ca_secret: str = "deepseekjob-hub-ca"
     """Secret of the release namespace that keeps the hub's certificate authority."""
+    webhook_port: int | None = None
+    """The checkpoint label webhook listens on this port. None disables it."""
     metrics_port: int = 8080
     """Serves /metrics, /healthz and /readyz."""
     lease_seconds: float = 15.0
@@ -78,6 +80,7 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         hub_host=text("CIUIC_HUB_HOST", f"{release}.{namespace}.svc"),
         hub_port=_port(environ, "CIUIC_HUB_PORT", Settings.hub_port),
         hub_ca_secret=text("CIUIC_HUB_CA_SECRET", f"{release}-hub-ca"),
+        webhook_port=_port(environ, "CIUIC_WEBHOOK_PORT", 0) if environ.get("CIUIC_WEBHOOK_PORT") else None,
         metrics_port=_port(environ, "CIUIC_METRICS_PORT", Settings.metrics_port),
         lease_seconds=_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),
         kubeconfig=environ.get("KUBECONFIG") or None,

@@ -24,7 +24,7 @@ JOBS = [(name, document) for name, document in DOCUMENTS if document["kind"] == 
 
 
 def spec_of(document: dict[str, Any]) -> JobSpec:
-    """With the label's path put where the admission policy puts it."""
+    """With the label's path put where the webhook puts it."""
     path = document["metadata"].get("labels", {}).get(names.ANNOTATION_CHECKPOINT_PATH)
     spec = document["spec"]
     if path:
@@ -39,7 +39,7 @@ def example(file: str) -> JobSpec:
 
 def test_the_examples_are_there() -> None:
     jobs = {"deepseekjob.yaml", "tiny.yaml", "own-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
-    assert {file.name for file in FILES} == {*jobs, "tiny-secret.yaml", "export.yaml"}
+    assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
 
 
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
@@ -70,13 +70,16 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
     assert {mount["name"] for mount in trainer["volumeMounts"]} == volumes
 
 
-def test_the_articles_job() -> None:
-    (found,) = [document for name, document in JOBS if name == "deepseekjob.yaml"]
+def test_label_example_uses_the_articles_labels() -> None:
+    (found,) = [document for name, document in JOBS if name == "checkpoint-label.yaml"]
     assert found["metadata"]["labels"] == {
         "ciuic.io/watchdog": "true",
         "ciuic.io/checkpoint-path": "s3://my-bucket/deepseek-ckpts",
     }
-    spec = spec_of(found)
+
+
+def test_the_articles_job() -> None:
+    spec = example("deepseekjob.yaml")
     assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, "ciuic/deepseek-train:latest")
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.SHARED_DEVICE
     assert spec.memory.transparent_huge_pages is HugePages.NEVER

@@ -40,10 +40,9 @@ def copy(tmp_path: Path) -> ModuleType:
     generator = load_generator()
     for path in (generator.CHART, ROOT / "docs"):
         shutil.copytree(path, tmp_path / path.relative_to(ROOT))
-    for path in (generator.INSTALL, generator.LABEL_POLICY):
-        (tmp_path / path.relative_to(ROOT)).parent.mkdir(exist_ok=True)
-        shutil.copy(path, tmp_path / path.relative_to(ROOT))
-    for name in ("ROOT", "CHART", "CRD", "INSTALL", "LABEL_POLICY"):
+    (tmp_path / "deploy").mkdir()
+    shutil.copy(generator.INSTALL, tmp_path / "deploy")
+    for name in ("ROOT", "CHART", "CRD", "INSTALL"):
         setattr(generator, name, tmp_path / getattr(generator, name).relative_to(ROOT))
     return generator
 
@@ -61,7 +60,6 @@ def edit(path: Path, old: str, new: str) -> None:
         ("docs/reasons.md", "All ranks train.", "It trains.", "reasons.md"),
         ("deploy/install.yaml", "maxLength: 1024", "maxLength: 1025", "install.yaml"),
         ("deploy/install.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
-        ("deploy/label-policy.yaml", "failurePolicy: Fail", "failurePolicy: Ignore", "label-policy.yaml"),
         ("charts/deepseekjob/templates/deployment.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
         ("charts/deepseekjob/values.yaml", "port: 8443", "port: 8444", "install.yaml"),
     ],
@@ -84,7 +82,7 @@ def test_a_change_of_the_models_needs_no_helm(copy: ModuleType, monkeypatch: pyt
 
 def test_a_change_of_the_chart_without_helm_says_so(copy: ModuleType) -> None:
     edit(copy.CHART / "values.yaml", "port: 8443", "port: 8444")
-    assert copy.write(None) == [copy.INSTALL, copy.LABEL_POLICY]
+    assert copy.write(None) == [copy.INSTALL]
 
 
 def test_the_crd_is_small_enough_for_kubectl_apply() -> None:

@@ -1,6 +1,6 @@
 """Bad input gets a sentence that says what, where and the remedy, from the real API server at `kubectl apply`.
 
-Nothing here needs the operator: most rows are dry runs, and the jobs that are made are suspended.
+Only the checkpoint label needs the operator. Most rows are dry runs, and the jobs that are made are suspended.
 """
 
 import copy
@@ -21,7 +21,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("policies_in_force")]
 
 Json = dict[str, Any]
 LABEL = "ciuic.io/checkpoint-path"
-POLICIES = ("validatingadmissionpolicy/deepseekjob-metadata", "mutatingadmissionpolicy/deepseekjob-checkpoint-label")
 
 
 def job(**spec: Any) -> Json:
@@ -213,7 +212,7 @@ ACCEPTED: dict[str, Json] = {
 
 
 @pytest.fixture(scope="module")
-def policies_in_force(chart: None, kubectl: Command) -> None:
+def policies_in_force(operator: Operator, kubectl: Command) -> None:
     """The API server reads new policies within some seconds of their creation."""
     _until_in_force(kubectl)
 
@@ -365,26 +364,28 @@ def test_what_may_change_at_any_time(kubectl: Command, existing: str, dotted: st
     assert result.returncode == 0, result.stderr
 
 
-@pytest.fixture(scope="module")
-def operator_away(operator: Operator) -> Iterator[None]:
-    """So that a test can say what state a job is in."""
+@pytest.fixture(scope="class")
+def operator_away(operator: Operator, kubectl: Command) -> Iterator[None]:
+    """Stop the operator so that tests can set a job's state. Later tests need its webhook again."""
     operator.scale(0)
     yield
     operator.scale(1)
+    _until_in_force(kubectl)
 
 
-@pytest.mark.parametrize("dotted", WHILE_SUSPENDED)
-def test_what_may_change_only_while_suspended(
-    kubectl: Command, namespace: str, operator_away: None, dotted: str
-) -> None:
-    kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
-    _set_state(kubectl, namespace, "Running")
-    refused = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
-    assert refused.returncode != 0
-    assert f"{_group(dotted)} may change only while the job is suspended" in refused.stderr
-    _set_state(kubectl, namespace, "Suspended")
-    allowed = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
-    assert allowed.returncode == 0, allowed.stderr
+class TestWithoutOperator:
+    @pytest.mark.parametrize("dotted", WHILE_SUSPENDED)
+    def test_what_may_change_only_while_suspended(
+        self, kubectl: Command, namespace: str, operator_away: None, dotted: str
+    ) -> None:
+        kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
+        _set_state(kubectl, namespace, "Running")
+        refused = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
+        assert refused.returncode != 0
+        assert f"{_group(dotted)} may change only while the job is suspended" in refused.stderr
+        _set_state(kubectl, namespace, "Suspended")
+        allowed = _edit(kubectl, namespace, (dotted, WHILE_SUSPENDED[dotted]))
+        assert allowed.returncode == 0, allowed.stderr
 
 
 def _set_state(kubectl: Command, namespace: str, state: str) -> None:
@@ -405,7 +406,7 @@ def test_the_checkpoint_path_can_not_move_by_annotation(kubectl: Command, namesp
 @pytest.mark.parametrize("how", [(), ("--server-side",)], ids=["client-side", "server-side"])
 def test_the_articles_yaml_applies_and_applies_again(kubectl: Command, namespace: str, how: tuple[str, ...]) -> None:
     """As written, the path as a label."""
-    file = ROOT / "deploy/examples/deepseekjob.yaml"
+    file = ROOT / "deploy/examples/checkpoint-label.yaml"
     body = yaml.safe_load(file.read_text())
     name = body["metadata"]["name"]
     for _ in range(2):
@@ -441,9 +442,9 @@ def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespa
 
 
 @pytest.fixture
-def without_label_policy(kubectl: Command, helm: Command) -> Iterator[None]:
-    """As on Kubernetes before 1.36: the label is not turned into a path. Put back afterwards, by its owner: Helm."""
-    kubectl("delete", "mutatingadmissionpolicybinding/deepseekjob-checkpoint-label")
+def without_webhook(kubectl: Command, helm: Command) -> Iterator[None]:
+    """Delete the webhook configuration, and let Helm restore it after the test."""
+    kubectl("delete", "mutatingwebhookconfiguration/deepseekjob-checkpoint-label")
     body = with_metadata(labelled("s3://ckpt/tests"), namespace="default")
     wait_until("the label is refused", lambda: _dry_run(kubectl, "default", body).returncode != 0)
     yield
@@ -452,14 +453,14 @@ def without_label_policy(kubectl: Command, helm: Command) -> Iterator[None]:
 
 
 def test_submit_explains_a_refused_label(
-    kubectl: Command, deepseek: Command, namespace: str, without_label_policy: None, tmp_path: Path
+    kubectl: Command, deepseek: Command, namespace: str, without_webhook: None, tmp_path: Path
 ) -> None:
     file = tmp_path / "job.json"
     file.write_text(json.dumps(labelled("s3://my-bucket/deepseek-ckpts")))
     result = deepseek("submit", str(file), "-n", namespace, check=False)
     assert result.returncode == 1
-    assert "refuses the label ciuic.io/checkpoint-path: a URL is no legal label value" in result.stderr
-    assert "lacks the chart's admission policy" in result.stderr
+    assert "rejected the label ciuic.io/checkpoint-path: a URL is not a valid label value" in result.stderr
+    assert "webhook.enabled=true" in result.stderr
     assert "      path: s3://my-bucket/deepseek-ckpts" in result.stderr
 
 

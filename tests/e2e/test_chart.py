@@ -65,7 +65,7 @@ def test_upgrade(job: TrainingJob, helm: Command, kubectl: Command, operator: Op
 @pytest.fixture
 def second_release(helm: Command, kubectl: Command) -> Iterator[str]:
     name = "deepseekjob-second"
-    switches = "crds.install=false,policies.install=false"
+    switches = "crds.install=false,policies.install=false,webhook.enabled=false"
     settings = ("--set", f"{VALUES},{switches}")
     make_namespace(kubectl, name)
     helm("install", name, str(CHART), "-n", name, *settings)

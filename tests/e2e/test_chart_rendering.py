@@ -10,14 +10,13 @@ from conftest import CHART, _binary
 
 pytestmark = pytest.mark.e2e
 RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}
-MUTATING = "admissionregistration.k8s.io/v1/MutatingAdmissionPolicy"
 
 
 def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([_binary("helm"), *arguments], capture_output=True, text=True)
 
 
-def render(*settings: str, release: str = "deepseekjob", capabilities: str = MUTATING) -> list[dict[str, Any]]:
+def render(*settings: str, release: str = "deepseekjob", capabilities: str = "v1/Pod") -> list[dict[str, Any]]:
     values = [word for setting in settings for word in ("--set", setting)]
     result = helm("template", release, str(CHART), "-n", "here", "--api-versions", capabilities, *values)
     assert result.returncode == 0, result.stderr
@@ -51,8 +50,6 @@ def test_what_stays_when_the_release_goes() -> None:
         "ClusterRole",
         "ValidatingAdmissionPolicy",
         "ValidatingAdmissionPolicyBinding",
-        "MutatingAdmissionPolicy",
-        "MutatingAdmissionPolicyBinding",
     }
 
 
@@ -107,9 +104,9 @@ def test_switches() -> None:
     assert [role["metadata"]["name"] for role in roles] == ["here.deepseekjob"]
 
 
-def test_an_older_server_gets_no_mutating_policy() -> None:
-    found = kinds(render(capabilities="v1/Pod"))
-    assert "ValidatingAdmissionPolicy" in found and "MutatingAdmissionPolicy" not in found
+def test_disabled_webhook_leaves_no_port_or_permission() -> None:
+    assert "MutatingWebhookConfiguration" in kinds(render())
+    assert "webhook" not in json.dumps(render("webhook.enabled=false", "crds.install=false")).lower()
 
 
 def test_values_reach_the_operator() -> None:
@@ -120,7 +117,11 @@ def test_values_reach_the_operator() -> None:
     assert container["image"] == "ciuic/deepseekjob-operator:dev" and container["imagePullPolicy"] == "IfNotPresent"
     assert env["CIUIC_HUB_PORT"] == "9443" and env["CIUIC_METRICS_PORT"] == "9090"
     assert env["CIUIC_LOG_LEVEL"] == "DEBUG" and env["NO_PROXY"] == "all"
-    assert {port["name"]: port["containerPort"] for port in container["ports"]} == {"hub": 9443, "metrics": 9090}
+    assert {port["name"]: port["containerPort"] for port in container["ports"]} == {
+        "hub": 9443,
+        "webhook": 10250,
+        "metrics": 9090,
+    }
 
 
 def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
@@ -143,6 +144,7 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
     [
         ("deepseekjob", "hub.port=8080", "hub.port and metrics.port are both 8080; give each a port of its own"),
         ("deepseekjob", "image.repository=registry.corp:5000/ml/operator:0.1.0", "write its tag as image.tag"),
+        ("deepseekjob", "webhook.port=8443", "webhook.port is 8443, which hub.port or metrics.port already uses"),
         ("deepseekjob", "metrics=null", "metrics"),
         ("team.prod", "podLabels=null", "choose a name that begins with a letter and has no dot"),
         ("2024", "podLabels=null --kube-version=1.35", "choose a name that begins with a letter and has no dot"),
@@ -178,10 +180,10 @@ def test_the_hub_is_named_as_its_service() -> None:
 
 
 def test_two_releases_share_no_object() -> None:
-    """Not even in kube-system. CRD and policies belong to one of them."""
+    """Not even in kube-system. CRD, policies and webhook belong to one of them."""
 
     def names(release: str) -> set[tuple[str, str, str]]:
-        documents = render("crds.install=false", "policies.install=false", release=release)
+        documents = render("crds.install=false", "policies.install=false", "webhook.enabled=false", release=release)
         return {(d["kind"], d["metadata"].get("namespace", ""), d["metadata"]["name"]) for d in documents}
 
     assert not names("deepseekjob") & names("second")

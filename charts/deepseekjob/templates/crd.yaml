@@ -1296,7 +1296,9 @@ spec:
                   secretName:
                     type: string
                     description: Secret of this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN,
-                      if any). When it changes, running pods take the new keys within two minutes.
+                      if any). When it changes, running pods take the new keys within two minutes. The keys are removed from
+                      the ranks' environment, but any code in the trainer container can read them from the mounted Secret.
+                      Grant them only the access that this job needs.
                     minLength: 1
                     maxLength: 253
                   s3:
@@ -1554,7 +1556,7 @@ spec:
                           rule: self >= 0 && self <= 1000
                       windowSeconds:
                         type: integer
-                        description: Over how long restarts are counted.
+                        description: Length of the sliding window in which restarts are counted.
                         default: 3600
                         x-kubernetes-validations:
                         - message: watchdog.restarts.windowSeconds must be from 60 to 100000000; 3600 is an hour
@@ -1715,8 +1717,8 @@ spec:
                   properties:
                     receiver:
                       type: string
-                      description: Name of a receiver in the chart's `alerts.receivers`. One that is not there is said in
-                        the condition `UnknownReceiver`.
+                      description: Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted
+                        to other namespaces, it gets no alerts and the job has the condition `UnknownReceiver`.
                       maxLength: 40
                       x-kubernetes-validations:
                       - message: alerts[].receiver may hold lower-case letters, digits and dashes; name a receiver of the
@@ -1983,7 +1985,8 @@ spec:
                 type: integer
               highestStep:
                 type: integer
-                description: Highest completed step on the lineage.
+                description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
+                  checkpoint.
               proven:
                 type: boolean
                 description: 'Ranks have run for ten minutes on end: of a command, whose steps are not known, it is all that
@@ -2091,8 +2094,9 @@ spec:
                     description: From the failure to the next completed step; absent where a suspension came between.
               ledger:
                 type: array
-                description: The newest failures, oldest first; `kubectl deepseek history` shows them.
-                maxItems: 8
+                description: The newest failures and older ones that still count toward a limit, oldest first. See `kubectl
+                  deepseek history`.
+                maxItems: 20
                 items:
                   type: object
                   description: 'One failure: for budgets and crash loops, and with what it cost.'
@@ -2110,6 +2114,15 @@ spec:
                       type: string
                     fingerprint:
                       type: string
+                      maxLength: 200
+                    kind:
+                      type: string
+                      description: Classification of the error. OutOfMemory never counts against a node.
+                      enum:
+                      - Other
+                      - OutOfMemory
+                      - NodeOutOfMemory
+                      - PeerFailed
                     counted:
                       type: boolean
                       description: False for disruptions, which are free.
@@ -2243,15 +2256,35 @@ spec:
                 description: Steps that were completed and had to be done again, all restarts together.
               budget:
                 type: object
-                description: Counted restarts since `since`; begun anew when watchdog.restarts.windowSeconds are over.
+                description: The restarts that count toward watchdog.restarts.max.
                 required:
-                - since
-                - used
+                - times
                 properties:
-                  since:
-                    type: string
-                  used:
+                  times:
+                    type: array
+                    description: RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the latest
+                      one, oldest first.
+                    maxItems: 1001
+                    items:
+                      type: string
+              correlatedFailure:
+                type: object
+                description: The backoff that the job has used for failures that it shared with other jobs in its namespace.
+                required:
+                - backoffSeconds
+                - lastRestartTime
+                - step
+                properties:
+                  backoffSeconds:
                     type: integer
+                    description: Total so far. Once it reaches the operator's limit, failures count toward the job's restart
+                      limits again.
+                  lastRestartTime:
+                    type: string
+                    description: When the job last restarted after a correlated failure, in RFC 3339 format.
+                  step:
+                    type: integer
+                    description: The last completed step at that time.
               pause:
                 type: object
                 description: While it is set, what failed waits for its restart.

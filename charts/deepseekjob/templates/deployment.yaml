@@ -1,6 +1,9 @@
 {{- if eq (int .Values.hub.port) (int .Values.metrics.port) -}}
 {{- fail (printf "hub.port and metrics.port are both %d; give each a port of its own" (int .Values.hub.port)) -}}
 {{- end -}}
+{{- if and .Values.webhook.enabled (has (int .Values.webhook.port) (list (int .Values.hub.port) (int .Values.metrics.port))) -}}
+{{- fail (printf "webhook.port is %d, which hub.port or metrics.port already uses; choose another port" (int .Values.webhook.port)) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -68,6 +71,10 @@ spec:
               value: {{ .Values.hub.port | quote }}
             - name: CIUIC_HUB_CA_SECRET
               value: {{ include "deepseekjob.caSecret" . }}
+            {{- if .Values.webhook.enabled }}
+            - name: CIUIC_WEBHOOK_PORT
+              value: {{ .Values.webhook.port | quote }}
+            {{- end }}
             - name: CIUIC_METRICS_PORT
               value: {{ .Values.metrics.port | quote }}
             - name: CIUIC_LOG_LEVEL
@@ -93,6 +100,10 @@ spec:
           ports:
             - name: hub
               containerPort: {{ .Values.hub.port }}
+            {{- if .Values.webhook.enabled }}
+            - name: webhook
+              containerPort: {{ .Values.webhook.port }}
+            {{- end }}
             - name: metrics
               containerPort: {{ .Values.metrics.port }}
           # Notices dead watches too: a restart changes nothing for running jobs.

@@ -1,6 +1,6 @@
 {{- /*
-Rules over labels and annotations, which the CRD's own rules cannot see. Both policies leave jobs alone that are being
-deleted: a finalizer must be removable from a job that was made before the policies were.
+Rules over labels and annotations, which the CRD's own rules cannot see. The policy leaves jobs alone that are being
+deleted: a finalizer must be removable from a job that was made before the policy was.
 */ -}}
 {{- if .Values.policies.install }}
 apiVersion: admissionregistration.k8s.io/v1
@@ -75,55 +75,4 @@ metadata:
 spec:
   policyName: deepseekjob-metadata
   validationActions: [Deny]
-{{- if .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/MutatingAdmissionPolicy" }}
----
-# A URL is no legal label value, but mutation comes before that check. The label becomes spec.checkpoint.path. When that
-# says something else already, the label becomes the annotation, which the policy above then refuses with a sentence.
-apiVersion: admissionregistration.k8s.io/v1
-kind: MutatingAdmissionPolicy
-metadata:
-  name: deepseekjob-checkpoint-label
-  annotations:
-    helm.sh/resource-policy: keep
-spec:
-  failurePolicy: Fail
-  reinvocationPolicy: Never
-  matchConstraints:
-    resourceRules:
-      - apiGroups: [ciuic.io]
-        apiVersions: [v1alpha1]
-        operations: [CREATE, UPDATE]
-        resources: [deepseekjobs]
-  matchConditions:
-    - name: label-given
-      expression: >-
-        has(object.metadata.labels) && 'ciuic.io/checkpoint-path' in object.metadata.labels
-        && has(object.spec) && !has(object.metadata.deletionTimestamp)
-  variables:
-    - name: label
-      expression: object.metadata.labels['ciuic.io/checkpoint-path']
-    - name: contradicts
-      expression: has(object.spec.checkpoint) && has(object.spec.checkpoint.path) && object.spec.checkpoint.path != variables.label
-  mutations:
-    - patchType: JSONPatch
-      jsonPatch:
-        expression: >-
-          (variables.contradicts
-          ? (has(object.metadata.annotations)
-          ? [JSONPatch{op: "add", path: "/metadata/annotations/" + jsonpatch.escapeKey("ciuic.io/checkpoint-path"), value: variables.label}]
-          : [JSONPatch{op: "add", path: "/metadata/annotations", value: {"ciuic.io/checkpoint-path": variables.label}}])
-          : (has(object.spec.checkpoint)
-          ? [JSONPatch{op: "add", path: "/spec/checkpoint/path", value: variables.label}]
-          : [JSONPatch{op: "add", path: "/spec/checkpoint", value: Object.spec.checkpoint{path: variables.label}}]))
-          + [JSONPatch{op: "remove", path: "/metadata/labels/" + jsonpatch.escapeKey("ciuic.io/checkpoint-path")}]
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: MutatingAdmissionPolicyBinding
-metadata:
-  name: deepseekjob-checkpoint-label
-  annotations:
-    helm.sh/resource-policy: keep
-spec:
-  policyName: deepseekjob-checkpoint-label
-{{- end }}
 {{- end }}

@@ -24,6 +24,13 @@ rules:
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]
+  {{- if .Values.webhook.enabled }}
+  # The operator sets the CA bundle of its own webhook.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations]
+    resourceNames: [deepseekjob-checkpoint-label]
+    verbs: [get, patch]
+  {{- end }}
   # Its UID tells this cluster from others that use the same checkpoint store.
   - apiGroups: [""]
     resources: [namespaces]

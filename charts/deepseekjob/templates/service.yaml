@@ -13,3 +13,8 @@ spec:
     - name: hub
       port: {{ .Values.hub.port }}
       targetPort: hub
+    {{- if .Values.webhook.enabled }}
+    - name: webhook
+      port: {{ .Values.webhook.port }}
+      targetPort: webhook
+    {{- end }}

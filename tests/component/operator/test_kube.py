@@ -46,7 +46,7 @@ class Recorder:
         allow()
         self._record(method, path, body, content_type, watch=False)
         self.seconds.append(seconds)
-        return msgspec.json.encode(ANSWER)
+        return msgspec.json.encode(ANSWER | {"webhooks": [{"clientConfig": {}}]})
 
     async def lines(self, path: str, query: Query, silence_seconds: float) -> AsyncGenerator[bytes]:
         assert ("watch", "true") in query and ("allowWatchBookmarks", "true") in query
@@ -87,6 +87,7 @@ async def all_calls(one: Kube) -> None:
     await one.review_token("token", "audience")
     await one.get_secret("system", "ca")
     await one.create_secret("system", {})
+    await one.ensure_webhook_ca_bundle("Y2E=")
     await one.get_lease(1.0)
     await one.create_lease({}, 1.0)
     await one.update_lease({}, 1.0)
@@ -100,7 +101,7 @@ async def test_the_rules_are_the_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 20, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 21, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {

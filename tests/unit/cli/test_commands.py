@@ -410,6 +410,16 @@ def test_an_unknown_field_comes_as_a_500_and_is_told_as_a_mistake() -> None:
         Cluster(Api({f"PATCH {TINY}": (500, {"message": message})}), "x").apply(body)
 
 
+def test_submit_explains_an_unreachable_webhook(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    file = tmp_path / "job.yaml"
+    example = Path(__file__).parents[3] / "deploy/examples/checkpoint-label.yaml"
+    file.write_text(example.read_text().replace("name: checkpoint-label", "name: tiny"))
+    api = Api({f"PATCH {TINY}": (500, {"message": "failed calling webhook"})})
+    error = str(run(monkeypatch, api, "submit", str(file), "-n", "x").exception)
+    assert "failed calling webhook" in error and "needs a running operator" in error
+    assert "path: s3://my-bucket/deepseek-ckpts" in error
+
+
 def test_the_servers_warnings_are_shown() -> None:
     body = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "tiny"}}
     assert Cluster(Api({f"PATCH {TINY}": (200, {})}), "x").apply(body) == (False, ("take care",))

@@ -165,8 +165,12 @@ def test_unknown_fields_are_warned_of(spec: dict[str, Any], warning: str) -> Non
     assert read(text(changed(**spec)), "f").warnings == (warning,)
 
 
-def test_the_label_without_the_policy() -> None:
-    """As Kubernetes 1.37 answered with the policy removed."""
+def test_type_name_from_an_older_api_server_is_not_shown_as_the_value() -> None:
+    causes = (("spec.nodes", 'Invalid value: "integer": nodes must be from 1 to 4096'),)
+    assert explain(Refused("invalid", causes, 422), JOB) == "nodes must be from 1 to 4096"
+
+
+def test_label_without_the_webhook_is_explained() -> None:
     body = {**JOB, "metadata": {"name": "tiny", "labels": {"ciuic.io/checkpoint-path": "s3://my-bucket/ckpts"}}}
     error = Refused(
         'DeepSeekJob.ciuic.io "tiny" is invalid: metadata.labels: Invalid value',
@@ -174,8 +178,8 @@ def test_the_label_without_the_policy() -> None:
         422,
     )
     told = explain(error, body)
-    assert "a URL is no legal label value" in told and "lacks the chart's admission policy" in told
-    assert yaml.safe_load(told.partition("Write instead:\n\n")[2]) == {
+    assert "a URL is not a valid label value" in told and "webhook.enabled=true" in told
+    assert yaml.safe_load(told.partition("remove the label and set:\n\n")[2]) == {
         "spec": {"checkpoint": {"path": "s3://my-bucket/ckpts"}}
     }
 

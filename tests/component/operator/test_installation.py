@@ -1,0 +1,127 @@
+"""The chart, install.yaml and every example apply on each supported Kubernetes version.
+
+Each test starts a real API server. The operator runs as a local process with the service account and the environment of the
+installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for example `newest`.
+"""
+
+import json
+import os
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import yaml
+
+import api_server
+from api_server import ESTABLISHED, ApiServer, free_ports
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
+from ciuic_operator.kube import LABEL_WEBHOOK_NAME
+from operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
+from waiting import until
+
+ROOT = Path(__file__).resolve().parents[3]
+EXAMPLES = ROOT / "deploy/examples"
+LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
+WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
+VERSIONS = (os.environ.get("DEEPSEEKJOB_KUBERNETES") or "1.31 1.34").split()
+
+
+@pytest.fixture(params=VERSIONS)
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ApiServer]:
+    with api_server.running(tmp_path, request.param, install_crd=False) as started:
+        version = json.loads(started.kubectl("get", "--raw", "/version"))
+        assert request.param in ("newest", f"{version['major']}.{version['minor']}")
+        yield started
+
+
+async def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
+    run_helm(server, "install", "--create-namespace", f"--set=webhook.port={free_ports(1)[0]}")
+    wait_for_admission(server)
+
+    # The operator is not running yet. Only the example with the label needs it.
+    files = [f"--filename={file}" for file in EXAMPLES.glob("*.yaml") if file != LABEL_EXAMPLE]
+    result = server.run("apply", *files)
+    assert (result.returncode, result.stderr) == (0, "")
+
+    async with run_installed_operator(server, tmp_path):
+        for namespace, commands in {
+            "create": ["create", "apply"],
+            "client-side": ["apply", "apply"],
+            "server-side": ["apply --server-side", "apply --server-side"],
+        }.items():
+            server.kubectl("create", "namespace", namespace)
+            assert_label_moves_to_spec(server, namespace, commands)
+
+        ca_bundle = read_ca_bundle(server)
+
+    # With the operator stopped, nothing can repair the CA bundle or answer the webhook.
+    run_helm(server, "upgrade", "--reuse-values", f"--set=webhook.port={free_ports(1)[0]}")
+    assert read_ca_bundle(server) == ca_bundle
+    server.kubectl("label", "dsj/checkpoint-label", "-n", "create", "team=a")
+
+
+async def test_install_yaml_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
+    # The local cluster's kubelet may be using the default webhook port.
+    manifest = tmp_path / "install.yaml"
+    manifest.write_text((ROOT / "deploy/install.yaml").read_text().replace("10250", str(free_ports(1)[0])))
+    server.kubectl("apply", "-f", str(manifest))
+    wait_for_admission(server)
+
+    async with run_installed_operator(server, tmp_path):
+        server.kubectl("apply", "--server-side", "-f", str(EXAMPLES))
+        ca_bundle = read_ca_bundle(server)
+
+    server.kubectl("apply", "-f", str(manifest))
+    assert read_ca_bundle(server) == ca_bundle
+
+
+def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list[str]) -> None:
+    job = yaml.safe_load(LABEL_EXAMPLE.read_text())
+    for command in commands:
+        stored = json.loads(server.kubectl(*command.split(), "-n", namespace, "-f", "-", "-o", "json", stdin=job))
+        assert stored["spec"]["checkpoint"]["path"] == job["metadata"]["labels"][LABEL]
+        assert stored["metadata"]["labels"] == {"ciuic.io/watchdog": "true"}
+        assert stored["metadata"]["generation"] == 1
+    job["metadata"]["labels"][LABEL] = "s3://my-bucket/other"
+    changed = server.run(*commands[-1].split(), "-n", namespace, "-f", "-", stdin=job)
+    assert f'{LABEL} is "s3://my-bucket/other" but spec.checkpoint.path is' in changed.stderr
+
+
+def run_helm(server: ApiServer, verb: str, *options: str) -> None:
+    command = [server.helm_path, verb, "deepseekjob", str(ROOT / "charts/deepseekjob"), *options]
+    result = api_server.connected([*command, "-n", RELEASE_NAMESPACE, "--kubeconfig", str(server.kubeconfig)])
+    assert result.returncode == 0, result.stderr
+
+
+def dry_run_label_example(server: ApiServer) -> subprocess.CompletedProcess[str]:
+    return server.run("create", "--dry-run=server", "-f", str(LABEL_EXAMPLE))
+
+
+def wait_for_admission(server: ApiServer) -> None:
+    """Wait until the API server has loaded the CRD, the webhook configuration and the validating policy."""
+    until(lambda: "Established" in server.run(*ESTABLISHED).stdout)
+    until(lambda: "failed calling webhook" in dry_run_label_example(server).stderr)
+    job = yaml.safe_load(LABEL_EXAMPLE.read_text())
+    del job["metadata"]["labels"]
+    until(lambda: "deepseekjob-metadata" in server.run("create", "--dry-run=server", "-f", "-", stdin=job).stderr)
+
+
+def read_ca_bundle(server: ApiServer) -> str:
+    return str(server.get(WEBHOOK)["webhooks"][0]["clientConfig"]["caBundle"])
+
+
+@asynccontextmanager
+async def run_installed_operator(server: ApiServer, folder: Path) -> AsyncIterator[None]:
+    """Run the operator as the Deployment configures it, and wait until the API server trusts its webhook."""
+    pod = server.get("deployment/deepseekjob", "-n", RELEASE_NAMESPACE)["spec"]["template"]["spec"]
+    environment = {entry["name"]: entry["value"] for entry in pod["containers"][0]["env"] if "value" in entry}
+    del environment["CIUIC_HUB_PORT"], environment["CIUIC_METRICS_PORT"]
+    kubeconfig = write_account_kubeconfig(server, pod["serviceAccountName"])
+    with operator_process(kubeconfig, folder / "operator") as operator:
+        await operator.start(**environment)
+        until(lambda: "failed calling webhook" not in dry_run_label_example(server).stderr)
+        yield
+        assert await operator.stop() == 0
+        assert operator.faults() == []

@@ -1,0 +1,81 @@
+"""The label webhook handles unvalidated input and repairs its CA bundle."""
+
+import asyncio
+import base64
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from api_server import ApiServer, free_ports
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
+from ciuic_operator import label_webhook
+from ciuic_operator.certificates import make_authority, make_server, server_context
+from ciuic_operator.kube import LABEL_WEBHOOK_NAME, Kube
+from ciuic_operator.transport import Transport
+from waiting import eventually
+
+PATH = "s3://bucket/run"
+METADATA = {"labels": {LABEL: PATH}}
+
+
+@pytest.mark.parametrize(
+    ("spec", "added"),
+    [
+        ({}, {"/spec/checkpoint": {"path": PATH}}),
+        ({"checkpoint": {"run": "a"}}, {"/spec/checkpoint/path": PATH}),
+        ({"checkpoint": {"path": PATH}}, {}),
+    ],
+)
+def test_patch_moves_the_label(spec: dict[str, Any], added: dict[str, Any]) -> None:
+    response = label_webhook.admit_job(json.dumps({"metadata": METADATA, "spec": spec}).encode())
+    removal, *additions = json.loads(base64.b64decode(response["patch"]))
+    assert removal == {"op": "remove", "path": "/metadata/labels/ciuic.io~1checkpoint-path"}
+    assert {addition["path"]: addition["value"] for addition in additions} == added
+
+
+@pytest.mark.parametrize(
+    "job",
+    [None, {"metadata": {}, "spec": {}}, {"metadata": METADATA}, {"metadata": METADATA, "spec": {"checkpoint": 1}}],
+)
+def test_unlabeled_or_malformed_job_is_unchanged(job: Any) -> None:
+    assert label_webhook.admit_job(json.dumps(job).encode()) == {"allowed": True}
+
+
+async def test_server_survives_bad_requests_and_a_recreated_configuration(
+    api: ApiServer, account: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(label_webhook, "CA_SYNC_INTERVAL_SECONDS", 0.05)
+    (port,) = free_ports(1)
+    url = f"https://127.0.0.1:{port}{label_webhook.PATH}"
+    webhook = {"name": "test.ciuic.io", "admissionReviewVersions": ["v1"], "sideEffects": "None"}
+    configuration = {
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "MutatingWebhookConfiguration",
+        "metadata": {"name": LABEL_WEBHOOK_NAME},
+        "webhooks": [{**webhook, "clientConfig": {"url": url}}],
+    }
+    name = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
+    authority = make_authority(datetime.now(UTC))
+    tls = server_context(make_server(authority, "127.0.0.1", datetime.now(UTC)))
+    transport = await Transport.connect(str(account))
+    kube = Kube(transport, lambda: True, write_seconds=60.0)
+    task = asyncio.create_task(label_webhook.serve_webhook(kube, port, tls, authority.certificate_pem))
+    try:
+        await eventually("the missing configuration is logged", lambda: "Cannot set the CA bundle" in caplog.text)
+        async with aiohttp.ClientSession() as session:
+            for body in (b"", b"{}", b'{"request":{"uid":"\xff"}}', b'{"x":' + b"[" * 100_000):
+                async with session.post(url, data=body, ssl=False) as response:
+                    assert response.status == 400
+        for _ in range(2):
+            api.kubectl("create", "-f", "-", stdin=configuration)
+            bundle = await eventually("a bundle", lambda: api.get(name)["webhooks"][0]["clientConfig"].get("caBundle"))
+            assert base64.b64decode(bundle) == authority.certificate_pem
+            api.kubectl("delete", name)
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await transport.close()
