@@ -13,6 +13,7 @@ from ciuic_api.patterns import compile_pattern
         ("a{,99999999999}", "needs a lower bound"),
         ("a{1001}", "invalid repetition size"),
         (r"\pL{100}", "pattern too large"),
+        ("a{0,1000}" * 9, "pattern too large"),
         ("(?<=a)b", "invalid"),
     ],
 )
