@@ -1,6 +1,7 @@
 """Writes the files that are made from the API models and the chart. `make gen` runs it; `--check` only compares.
 
     charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinition, with the chart's switch around it
+    operator/ciuic_api/pod_fields.py        the pod fields that a podTemplate can set
     docs/api.md, docs/reasons.md            for readers
     docs/learning-rate.svg                  the curves that docs/training.md speaks of
     deploy/install.yaml                     the chart with its default values, for those without Helm
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_folder
 
 from ciuic_api.crd import custom_resource_definition
@@ -75,6 +77,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     return {
         CRD: CRD_HEAD + crd + CRD_TAIL,
+        ROOT / "operator/ciuic_api/pod_fields.py": render_pod_fields(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/reasons.md": reasons_markdown(),
         ROOT / "docs/learning-rate.svg": learning_rate_svg(),

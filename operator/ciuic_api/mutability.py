@@ -3,6 +3,12 @@
 from .schema import cel
 from .training import FIXED_FIELDS, Training
 
+_HAS_NO_PODS = (
+    "has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended'"
+    " || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec')"
+)
+"""A rejected job has no pods, like a suspended one, so the user can correct it and apply it again."""
+
 
 def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
     """A transition rule for one field, written at the root so that removing and adding again is seen as well."""
@@ -16,7 +22,7 @@ def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
     if while_suspended:
-        rule = f"({rule}) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')"
+        rule = f"({rule}) || ({_HAS_NO_PODS})"
         message = (
             f"{dotted} may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or, when the job is"
             " over, delete it and apply it again (it resumes from its checkpoints)"

@@ -17,6 +17,7 @@ from ciuic_api.memory_estimate import estimate, too_large
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, MAX_JOB_NAME
 from ciuic_api.schema import QUANTITY, Quantity, out_of_bounds, without_nulls
 from ciuic_api.training import Training
+from ciuic_api.validation import find_pod_errors, find_setting_errors, find_size_error
 
 from .cluster import PATHS
 from .errors import CliError, Refused
@@ -84,8 +85,10 @@ def check(job: Json, file: str) -> list[str]:
         )
     if not isinstance(spec, dict):
         raise CliError(f"{file}: spec is missing; see docs/api.md")
+    if size_error := find_size_error(spec):
+        raise CliError(f"{file}: {size_error}")
     try:
-        _parsed(job)
+        parsed = _parsed(job)
     except ValidationError as error:
         mistakes = error.errors()
         wrong = [mistake for mistake in mistakes if mistake["type"] != "extra_forbidden"]
@@ -94,6 +97,10 @@ def check(job: Json, file: str) -> list[str]:
             said = [*(_mistake(mistake) for mistake in wrong), *unknown]
             raise CliError("\n".join(f"{file}: {line}" for line in said)) from error
         return unknown
+    if any(out_of_bounds(parsed)):
+        return []  # The API server reports these. The remaining checks assume numbers within their bounds.
+    if errors := [*find_pod_errors(parsed), *find_setting_errors(parsed)]:
+        raise CliError("\n".join(f"{file}: {message}" for message in errors))
     return []
 
 

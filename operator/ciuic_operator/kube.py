@@ -181,10 +181,12 @@ class Kube:
         body: JsonObject | list[JsonObject],
         content_type: str = "application/json",
         seconds: float | None = None,
+        query: Query = (),
     ) -> bytes:
         return await self._transport.call(
             method,
             path,
+            query=query,
             body=body,
             content_type=content_type,
             seconds=seconds or self._write_seconds,
@@ -262,7 +264,9 @@ class Kube:
         A successor may hold the Lease by then. It has made a pod with a higher number, and this one is the surplus.
         """
         seconds = ADMISSION_SECONDS if patient else None
-        return pod_record(await self._write("POST", PODS.path(namespace), body, seconds=seconds))
+        # By default the API server drops fields that its version does not know.
+        query = [("fieldValidation", "Strict")]
+        return pod_record(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
         """Changes labels that the pod has; Invalid when the name belongs to another pod by now."""

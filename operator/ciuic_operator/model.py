@@ -52,6 +52,8 @@ class Job:
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
     """What makes the spec impossible to run, found while parsing."""
+    pod_error: str = ""
+    """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
 
     @property
     def keeps_off(self) -> tuple[str, ...]:

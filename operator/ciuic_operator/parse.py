@@ -16,8 +16,9 @@ from ciuic_api import names
 from ciuic_api.checkpointing import IN_S3, Checkpoint
 from ciuic_api.job import JobSpec
 from ciuic_api.jobstatus import JobStatus
+from ciuic_api.pod_validation import find_trainer_container
 from ciuic_api.reasons import Reason
-from ciuic_api.schema import without_nulls
+from ciuic_api.validation import find_pod_errors, find_setting_errors, find_size_error
 
 from .model import Job
 
@@ -43,11 +44,8 @@ def parse(body: Mapping[str, Any]) -> Parsed:
     labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     namespace, name = str(meta["namespace"]), str(meta["name"])
     problems: list[Problem] = []
-    spec, spec_unreadable = PLACEHOLDER, ""
-    try:
-        spec = JobSpec.model_validate(body.get("spec"))
-    except ValidationError as error:
-        spec_unreadable = sentence("spec", error)
+    spec, spec_unreadable = _parse_spec(body.get("spec"))
+    if spec_unreadable:
         problems.append((Reason.INVALID_SPEC, spec_unreadable))
     status, status_unreadable = JobStatus(), ""
     try:
@@ -55,6 +53,7 @@ def parse(body: Mapping[str, Any]) -> Parsed:
     except ValidationError as error:
         status_unreadable = sentence("status", error)
         problems.append((Reason.INVALID_SPEC, status_unreadable))
+    pod_errors = find_pod_errors(spec)
     if not spec_unreadable:
         checkpoint, problem = _checkpoint(spec, annotations, namespace, name)
         spec = spec.model_copy(update={"checkpoint": checkpoint})
@@ -62,10 +61,12 @@ def parse(body: Mapping[str, Any]) -> Parsed:
         if (path := _in_s3(spec)) and (checkpoint is None or checkpoint.path is None):
             told = f"{path} is in S3 and read with endpoint, region and keys of checkpoint, which has no path; set checkpoint.path"
             problems.append((Reason.INVALID_SPEC, told))
-    for rule in spec.watchdog.log_rules if spec.watchdog is not None else ():
-        if rule.mistake is not None:
-            problems.append((Reason.INVALID_SPEC, f"{rule.mistake}; change it and apply the job again"))
-    problems += [problem] if (problem := _devices(spec)) else []
+    problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
+    pod_error = " | ".join(pod_errors)
+    if pod_error:
+        problems.append((Reason.INVALID_SPEC, pod_error))
+    elif problem := _devices(spec):
+        problems.append(problem)
     avoid_nodes, problem = _avoid_nodes(annotations)
     problems += [problem] if problem else []
     watchdog, problem = _watchdog(spec, labels)
@@ -84,6 +85,7 @@ def parse(body: Mapping[str, Any]) -> Parsed:
         restart_asked=annotations.get(names.ANNOTATION_RESTART, "")[:64],
         deleting="deletionTimestamp" in meta,
         problems=tuple(problems),
+        pod_error=pod_error,
     )
     return Parsed(
         job=job,
@@ -99,6 +101,16 @@ def parse_without_spec(body: Mapping[str, Any], message: str) -> Parsed:
     parsed = parse({"metadata": metadata, "status": body.get("status"), "spec": {}})
     job = replace(parsed.job, problems=((Reason.INVALID_SPEC, message),))
     return replace(parsed, job=job, spec_unreadable=message)
+
+
+def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:
+    """Return the spec and an empty string, or the placeholder and an error message."""
+    if size_error := find_size_error(raw_spec):
+        return PLACEHOLDER, size_error
+    try:
+        return JobSpec.model_validate(raw_spec), ""
+    except ValidationError as error:
+        return PLACEHOLDER, sentence("spec", error)
 
 
 def sentence(root: str, error: ValidationError) -> str:
@@ -153,23 +165,15 @@ def _checkpoint(
 def _devices(spec: JobSpec) -> Problem | None:
     """The built-in trainer uses one for each rank, and others would idle."""
     resource = spec.vendor.resource
-    for asked in _limits(without_nulls(spec.pod_template or {}), resource) if spec.training is not None else ():
-        if str(asked).isdecimal() and int(asked) > spec.ranks_per_node:
-            told = (
-                f"podTemplate asks for {asked} {resource} and ranksPerNode is {spec.ranks_per_node}: a rank uses one; set"
-                f" ranksPerNode: {asked}, and leave {resource} to the operator"
-            )
-            return Reason.INVALID_SPEC, told
-    return None
-
-
-def _limits(template: Any, resource: str | None) -> list[Any]:
-    """What is written otherwise than Kubernetes has it is refused where pods are made."""
-    try:
-        containers = [one for one in template["spec"]["containers"] if one["name"] == names.CONTAINER]
-        return [one["resources"]["limits"][resource] for one in containers]
-    except (KeyError, TypeError):
-        return []
+    limits = find_trainer_container(spec.pod_template or {}).get("resources", {}).get("limits", {})
+    count = str(limits.get(resource))
+    if spec.training is None or not count.isdecimal() or int(count) <= spec.ranks_per_node:
+        return None
+    message = (
+        f"podTemplate asks for {count} {resource} and ranksPerNode is {spec.ranks_per_node}: a rank uses one; set"
+        f" ranksPerNode: {count}, and leave {resource} to the operator"
+    )
+    return Reason.INVALID_SPEC, message
 
 
 def _in_s3(spec: JobSpec) -> str | None:

@@ -41,9 +41,9 @@ def update_admitted_condition(world: World, plan: Plan) -> Plan:
 
 
 def _find_refusal(world: World) -> tuple[Reason, str] | None:
-    """Return the first problem that prevents the job from starting. A job that has started is never refused."""
+    """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
     job, status = world.job, world.job.status
-    if status.attempt > 0 or world.pods:
+    if world.pods or (status.attempt > 0 and not job.pod_error):
         return None
     problems, checkpoint = job.problems, job.spec.checkpoint
     if (job.spec.training or checkpoint) and (checkpoint is None or checkpoint.path is None):

@@ -67,7 +67,8 @@ def test_devices_that_would_idle_are_said() -> None:
 
     assert "set ranksPerNode: 8, and leave nvidia.com/gpu to the operator" in str(problems())
     assert not problems(ranksPerNode=8) and not problems(command=["python", "x"]), "a script may use them all"
-    assert not any(map(problems, (0, None, "x", []))), "parts of a GPU, and what is refused where pods are made"
+    assert not any(map(problems, (0, None))), "a pod may request parts of a GPU instead"
+    assert "write a quantity" in str(problems("x")) and "write a map" in str(problems([]))
 
 
 def test_the_path_may_come_by_annotation_and_the_run_has_a_default() -> None:
