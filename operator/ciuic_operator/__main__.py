@@ -41,6 +41,10 @@ class Stopped(Exception):
     """A signal came while the start was under way."""
 
 
+RECURSION_LIMIT = 12_000
+"""The API server accepts JSON that is nested 10,000 levels deep. Failing to decode one job would end the watch for all jobs."""
+
+
 def main() -> int:
     try:
         chosen = settings.from_environment(os.environ)
@@ -50,6 +54,7 @@ def main() -> int:
     logging.basicConfig(
         level=chosen.log_level, format="%(asctime)s %(levelname)s %(name)s %(message)s", stream=sys.stderr
     )
+    sys.setrecursionlimit(RECURSION_LIMIT)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(serve(chosen))
 

@@ -15,6 +15,22 @@ from ciuic_api import GROUP, PLURAL, VERSION
 
 from .reconcile import Reconciler
 
+LIST_PAGE_SIZE = 10
+"""kopf decodes a whole page before any size check, and one oversized job can take 35 MiB when decoded."""
+
+
+class NoDiffBase(kopf.DiffBaseStorage):  # type: ignore[misc]
+    """Turns off kopf's change detection, which copies every job and parses an annotation that tenants can write."""
+
+    def build(self, **_: Any) -> dict[str, Any]:
+        return {}
+
+    def fetch(self, **_: Any) -> None:
+        return None
+
+    def store(self, **_: Any) -> None:
+        return None
+
 
 async def job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None:
     reconciler: Reconciler = memo.reconciler
@@ -52,7 +68,9 @@ def settings() -> kopf.OperatorSettings:
     chosen.watching.server_timeout = 290
     chosen.watching.connect_timeout = 10
     chosen.watching.reconnect_backoff = 1
-    chosen.watching.chunk_size = 500
+    chosen.watching.chunk_size = LIST_PAGE_SIZE
+    chosen.queueing.idle_timeout = 0.1  # An idle worker keeps the last body of its job in memory.
+    chosen.persistence.diffbase_storage = NoDiffBase()
     chosen.networking.request_timeout = 30
     chosen.networking.connect_timeout = 5
     chosen.networking.error_backoffs = [0.5, 1, 2, 4, 8, 15]
