@@ -28,6 +28,12 @@ class Source(Schema):
 
 
 TEXT_OF_THE_IMAGE = "/opt/ciuic/data/kjv"
+MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
+"""A resized Tiny preset with more parameters than this needs its own data."""
+DATA_REQUIRED = (
+    "training.data is required for this model: the bundled sample text is only for the Tiny test model; set training.data.path"
+    f" to the output of ciuic-tokenize, or for a smoke test set training.data.sources to [{{path: {TEXT_OF_THE_IMAGE}}}]"
+)
 
 
 class Data(Schema):
@@ -50,7 +56,7 @@ class Data(Schema):
     )
 
     path: Annotated[str, folder("training.data.path")] = TEXT_OF_THE_IMAGE
-    """Folder in the pod that holds manifest.json, tokenizer.json and the shards (the image brings the default), or the
+    """Folder in the pod that holds manifest.json, tokenizer.json and the shards (the default is sample text for Tiny only), or the
     same in S3: `s3://bucket/folder`, with endpoint, region and keys of `checkpoint`. Its shards come to `cache` shortly
     before they are read."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
@@ -150,6 +156,11 @@ class Training(Schema):
                 " self.model.parameters <= 100000000) || self.learningRate.peak <= 0.002",
                 "training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million parameters,"
                 " and its default is for the tiny model; state it: DeepSeek-V2-Lite was trained with 4.2e-4",
+            ),
+            cel(
+                f"has(self.data.sources) || self.data.path != '{TEXT_OF_THE_IMAGE}' || !(has(self.model.config)"
+                " || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')",
+                DATA_REQUIRED,
             ),
             cel(
                 "!has(self.profile) || self.profile.fromStep <= self.steps",
@@ -278,6 +289,15 @@ class Training(Schema):
             "precision": self.deepspeed.precision(),
         }
         return self.model_copy(update={name: value for name, value in given.items() if value is not None})
+
+    def lacks_data(self) -> bool:
+        """Return whether a real model would train on the bundled sample text by default."""
+        if self.data != Data():
+            return False
+        model = self.model
+        if model.config or model.pretrained or model.preset not in (None, Preset.TINY):
+            return True
+        return model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
 
     def balance(self) -> float:
         """The factor of the balance loss."""

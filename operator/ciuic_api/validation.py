@@ -7,6 +7,7 @@ from typing import Any
 
 from .job import JobSpec
 from .pod_validation import find_template_errors, find_trainer_container
+from .training import DATA_REQUIRED
 
 MAX_SPEC_BYTES = 96 * 1024
 """Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
@@ -76,6 +77,8 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
     """Return the errors that prevent a job from starting, but that do not stop a job that has already started."""
     rules = spec.watchdog.log_rules if spec.watchdog else ()
     errors = [f"{rule.mistake}; change it and apply the job again" for rule in rules if rule.mistake]
+    if spec.training is not None and spec.training.lacks_data():
+        errors.append(DATA_REQUIRED)
     return errors
 
 

@@ -51,7 +51,9 @@ def test_the_plain_facts() -> None:
     assert parse(body({"labels": None, "annotations": None})).job == parse(body()).job
 
 
-@pytest.mark.parametrize("reads", [{"data": {"path": "s3://b/tokens"}}, {"model": {"pretrained": "s3://b/model"}}])
+@pytest.mark.parametrize(
+    "reads", [{"data": {"path": "s3://b/tokens"}}, {"model": {"pretrained": "s3://b/model"}, "data": {"path": "/data"}}]
+)
 def test_what_is_read_from_s3_needs_to_know_how(reads: dict[str, Any]) -> None:
     fields: dict[str, Any] = {"training": {"steps": 10, **reads}, "cache": {}}
     ((reason, sentence),) = parse(body(**fields)).job.problems
