@@ -29,7 +29,7 @@ PATH = "s3://ckpt/runs"
 
 
 def spec(nodes: int = 2, **fields: Any) -> JobSpec:
-    base: dict[str, Any] = {"nodes": nodes, "accelerator": "cpu"}
+    base: dict[str, Any] = {"nodes": nodes, "accelerator": "cpu", "image": "ciuic/deepseek-train:latest"}
     if "command" not in fields:
         base |= {"training": {"steps": 100}, "checkpoint": {"path": PATH, "run": "team/tiny"}}
     return JobSpec.model_validate(base | fields)

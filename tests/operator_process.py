@@ -96,6 +96,7 @@ class OperatorProcess:
             "KUBECONFIG": str(self.kubeconfig),
             "PYTHONPATH": str(Path(__file__).parents[1] / "operator"),
             "CIUIC_RELEASE_NAMESPACE": RELEASE_NAMESPACE,
+            "CIUIC_TRAINER_IMAGE": "ciuic/deepseek-train:latest",
             "CIUIC_HUB_HOST": "127.0.0.1",
             "CIUIC_HUB_PORT": str(self.hub_port),
             "CIUIC_HUB_CA_SECRET": CA_SECRET,

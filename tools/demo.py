@@ -78,7 +78,7 @@ def install(local: bool) -> None:
     say(f"3/4  The chart, into namespace {SYSTEM_NAMESPACE}")
     chart = str(ROOT / "charts" / "deepseekjob")
     # Helm would keep the values of an earlier release; in a cluster of one's own they name the registry of the image.
-    values = ["--reset-values", "--set", "chaos.allowed=true"] if local else []
+    values = ["--reset-values", "--set", "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"] if local else []
     where = ("-n", SYSTEM_NAMESPACE)
     for release in json.loads(run("helm", "list", *where, "--pending", "-o", "json", quiet=True)):
         # An earlier demo was killed within Helm, which refuses to touch it. Jobs and their pods live on.

@@ -238,7 +238,7 @@ def install() -> None:
         "--create-namespace",
         "--take-ownership",
         "--set",
-        "chaos.allowed=true",
+        "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest",
         "--wait",
     ]
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}

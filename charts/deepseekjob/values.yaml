@@ -9,6 +9,10 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# The image for jobs that do not set spec.image, for example registry.example.com/ml/deepseek-train:0.1.0. It receives the S3
+# credentials of those jobs, so use a registry that you control. If it is empty, every job must set spec.image.
+trainerImage: ""
+
 # The CRD and the policies are shared by the whole cluster and stay when the release goes: jobs outlive the operator.
 crds:
   install: true

@@ -16,7 +16,7 @@ spec:
   nodes: 8 # rank pods
   ranksPerNode: 8 # training processes in each, one per GPU: 64 in all
   accelerator: nvidia # asks for nvidia.com/gpu, collectives by NCCL
-  image: ciuic/deepseek-train:latest
+  # image: registry.example.com/ml/deepseek-train:0.1.0 # defaults to the chart value trainerImage
 
   training:
     steps: 100000

@@ -149,8 +149,8 @@ class JobSpec(Schema):
     """Vendor of the devices: resource name, collective backend and environment follow from it. `custom`: from
     customAccelerator."""
     custom_accelerator: CustomAccelerator | None = None
-    image: Annotated[str, Field(min_length=1, max_length=1024)] = "ciuic/deepseek-train:latest"
-    """Image of the rank pods: holds the agent and, with `training`, the trainer."""
+    image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
+    """The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart value `trainerImage`."""
     training: Training | None = None
     command: Annotated[
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)

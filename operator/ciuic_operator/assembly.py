@@ -86,7 +86,7 @@ def assemble(
         cluster=cluster,
         chaos=chosen.chaos_allowed,
     )
-    jobs = Jobs()
+    jobs = Jobs(default_image=chosen.trainer_image)
     obstacles = Obstacles(time.monotonic)
     pods: Store[PodRecord] = Store(POD_INDEXES, pod_changed)
     nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)

@@ -18,7 +18,8 @@ log = logging.getLogger(__name__)
 
 
 class Jobs:
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic, default_image: str = "") -> None:
+        self._default_image = default_image
         self._clock = clock
         self._known: dict[str, Parsed] = {}
         self._by_name: dict[tuple[str, str], str] = {}
@@ -63,7 +64,7 @@ class Jobs:
         if known is not None and int(known.version) >= int(meta["resourceVersion"]):
             return False
         try:
-            parsed = parse(body)
+            parsed = parse(body, self._default_image)
         except Exception as error:  # A spec that triggers a bug in validation must affect only its own job.
             log.exception("%s/%s: cannot parse the job", meta["namespace"], meta["name"])
             message = f"the operator failed to read the spec ({error!r:.200}); undo the last change and report this bug"

@@ -24,7 +24,11 @@ from .model import Job
 
 Problem = tuple[Reason, str]
 MOST_AVOIDED = 64
-PLACEHOLDER = JobSpec(nodes=1, command=("unreadable",))
+NO_IMAGE = (
+    "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
+    " administrator to set the chart value trainerImage"
+)
+PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
 """Stands for a spec that cannot be read; no pod is ever made of it, because the job has a problem."""
 
 
@@ -39,7 +43,7 @@ class Parsed:
     """A sentence, or empty. The status must then not even be written: it would begin anew."""
 
 
-def parse(body: Mapping[str, Any]) -> Parsed:
+def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
     meta = body["metadata"]
     labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     namespace, name = str(meta["namespace"]), str(meta["name"])
@@ -54,6 +58,12 @@ def parse(body: Mapping[str, Any]) -> Parsed:
         status_unreadable = sentence("status", error)
         problems.append((Reason.INVALID_SPEC, status_unreadable))
     pod_errors = find_pod_errors(spec)
+    if spec.image is None and not pod_errors:
+        # The recorded image comes before the default, so that a chart upgrade does not mix images within a job.
+        if image := find_trainer_container(spec.pod_template or {}).get("image") or status.image or default_image:
+            spec = spec.model_copy(update={"image": image})
+        else:
+            pod_errors.append(NO_IMAGE)
     if not spec_unreadable:
         checkpoint, problem = _checkpoint(spec, annotations, namespace, name)
         spec = spec.model_copy(update={"checkpoint": checkpoint})

@@ -40,6 +40,8 @@ class Settings:
     """A holder that has not renewed for this long may be replaced. It stops writing after two thirds of it."""
     kubeconfig: str | None = None
     """Outside a cluster: path of a kubeconfig file."""
+    trainer_image: str = ""
+    """The image for jobs that do not set spec.image. If it is empty, such jobs are rejected."""
     log_level: str = "INFO"
     receivers: tuple[Receiver, ...] = ()
     """Of CIUIC_ALERT_RECEIVERS: the chart's alerts.receivers, without their Secrets."""
@@ -84,6 +86,7 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         metrics_port=_port(environ, "CIUIC_METRICS_PORT", Settings.metrics_port),
         lease_seconds=_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),
         kubeconfig=environ.get("KUBECONFIG") or None,
+        trainer_image=text("CIUIC_TRAINER_IMAGE", ""),
         log_level=level,
         receivers=_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
         alerts_folder=text("CIUIC_ALERTS_FOLDER", "/etc/deepseekjob/alerts"),

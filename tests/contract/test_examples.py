@@ -80,7 +80,7 @@ def test_label_example_uses_the_articles_labels() -> None:
 
 def test_the_articles_job() -> None:
     spec = example("deepseekjob.yaml")
-    assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, "ciuic/deepseek-train:latest")
+    assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, None)
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.SHARED_DEVICE
     assert spec.memory.transparent_huge_pages is HugePages.NEVER
     assert spec.training is not None

@@ -27,7 +27,7 @@ from recorded_traces import Lives
 CHART = ROOT / "charts/deepseekjob"
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
-VALUES = "chaos.allowed=true"
+VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 

@@ -110,7 +110,7 @@ def moved(helm: Command, kubectl: Command, operator: Operator) -> Iterator[Opera
     helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait")
     make_namespace(kubectl, ELSEWHERE)
     try:
-        helm("install", RELEASE, str(CHART), "-n", ELSEWHERE, "--take-ownership")
+        helm("install", RELEASE, str(CHART), "-n", ELSEWHERE, "--take-ownership", "--set", VALUES)
         there = Operator(kubectl, ELSEWHERE)
         there.wait()
         yield there

@@ -110,6 +110,7 @@ def missing_pods(world: World) -> Plan | None:
     status = changed(
         status,
         next_incarnation=first + len(to_create),
+        image=job.spec.image,
         pod_template_hash=status.pod_template_hash or pod_template_hash(job),
     )
     many = f"pods of slots {_listed(missing)}" if len(missing) > 1 else f"the pod of slot {missing[0]}"

@@ -94,6 +94,6 @@ def resumed(world: World) -> Plan | None:
         return say(world, status, status.state, Reason.SUSPENDING, waits, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
-    status = changed(status, started_at=timestamp(world.now), pod_template_hash=None, budget=None)
+    status = changed(status, started_at=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
     message = f"goes on as attempt {status.attempt}" if status.attempt else "starts"
     return say(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)

@@ -21,7 +21,7 @@ BODY: dict[str, Any] = {
         "generation": 3,
         "creationTimestamp": "2026-11-30T12:00:00Z",
     },
-    "spec": {"nodes": 2, "accelerator": "cpu", "training": {"steps": 10}},
+    "spec": {"nodes": 2, "accelerator": "cpu", "image": "trainer:1", "training": {"steps": 10}},
 }
 ANNOTATION = "ciuic.io/checkpoint-path"
 AVOID = "ciuic.io/avoid-nodes"
