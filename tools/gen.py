@@ -35,6 +35,7 @@ ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
 CRD = CHART / "templates/crd.yaml"
 INSTALL = ROOT / "deploy/install.yaml"
+POD_FIELDS = ROOT / "operator/ciuic_api/pod_fields.py"
 NAMESPACE = "deepseekjob-system"
 
 CRD_HEAD = """\
@@ -77,7 +78,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     return {
         CRD: CRD_HEAD + crd + CRD_TAIL,
-        ROOT / "operator/ciuic_api/pod_fields.py": render_pod_fields(),
+        POD_FIELDS: render_pod_fields(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/reasons.md": reasons_markdown(),
         ROOT / "docs/learning-rate.svg": learning_rate_svg(),

@@ -5,7 +5,7 @@ from functools import lru_cache
 
 import re2
 
-MAX_PROGRAM_BYTES = 64 * 1024
+MAX_PROGRAM_BYTES = 96 * 1024
 """The memory budget within which a valid pattern compiles. Compile time can grow with the square of this number."""
 MATCHING_MEMORY_BYTES = 1024**2
 """The memory budget for matching, which leaves room for RE2's state cache."""

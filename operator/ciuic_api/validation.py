@@ -15,7 +15,7 @@ MAX_SPEC_VALUES = 8192
 """This leaves room for 4,096 rank weights. A decoded value can take 25 times as much memory as its JSON text."""
 MAX_SPEC_DEPTH = 32
 MAX_TOTAL_POD_BYTES = 128 * 1024**2
-"""The limit for the size of a spec times the number of pods that are created from it."""
+"""The limit for the size of a spec times its number of nodes."""
 MAX_REPORTED_ERRORS = 4
 
 _SIZE_REMEDY = "move large content to a ConfigMap or into the image"
@@ -63,12 +63,12 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
         errors.append(
             f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image}; remove one of them"
         )
-    pod_count = spec.nodes + (spec.watchdog.spares if spec.watchdog else 0)
-    spec_bytes = len(spec.model_dump_json(exclude_none=True).encode())
-    if spec_bytes * pod_count > MAX_TOTAL_POD_BYTES:
+    # Settings that can change at any time are not copied into pods, and must not block replacing a pod.
+    spec_bytes = len(spec.model_dump_json(exclude_none=True, exclude={"watchdog", "alerts", "run_policy"}).encode())
+    if spec_bytes * spec.nodes > MAX_TOTAL_POD_BYTES:
         errors.append(
-            f"spec has {spec_bytes // 1024} KiB, and a job with {pod_count} pods can have at most"
-            f" {MAX_TOTAL_POD_BYTES // pod_count // 1024} KiB; {_SIZE_REMEDY}"
+            f"spec has {spec_bytes // 1024} KiB, and a job with {spec.nodes} nodes can have at most"
+            f" {MAX_TOTAL_POD_BYTES // spec.nodes // 1024} KiB; {_SIZE_REMEDY}"
         )
     return errors
 

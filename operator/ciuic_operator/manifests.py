@@ -114,6 +114,8 @@ def pod_template_hash(job: Job) -> str:
 
 def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
     """The pod of one slot, or a spare. What the podTemplate gives is merged over it; what the protocol owns is set last."""
+    if job.pod_error:
+        raise ValueError(job.pod_error)
     vendor = job.spec.vendor
     container: dict[str, Any] = {
         "name": names.CONTAINER,

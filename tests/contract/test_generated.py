@@ -40,9 +40,10 @@ def copy(tmp_path: Path) -> ModuleType:
     generator = load_generator()
     for path in (generator.CHART, ROOT / "docs"):
         shutil.copytree(path, tmp_path / path.relative_to(ROOT))
-    (tmp_path / "deploy").mkdir()
-    shutil.copy(generator.INSTALL, tmp_path / "deploy")
-    for name in ("ROOT", "CHART", "CRD", "INSTALL"):
+    for path in (generator.POD_FIELDS, generator.INSTALL):
+        (tmp_path / path.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, tmp_path / path.relative_to(ROOT))
+    for name in ("ROOT", "CHART", "CRD", "POD_FIELDS", "INSTALL"):
         setattr(generator, name, tmp_path / getattr(generator, name).relative_to(ROOT))
     return generator
 

@@ -93,6 +93,8 @@ def test_chaos_is_off_unless_it_is_asked_for() -> None:
     def told(*values: str) -> dict[str, str]:
         return {one["name"]: one.get("value", "") for one in operator_container(render(*values))["env"]}
 
+    assert told()["CIUIC_TRAINER_IMAGE"] == ""
+    assert told("trainerImage=mine:1")["CIUIC_TRAINER_IMAGE"] == "mine:1"
     assert "CIUIC_CHAOS_ALLOWED" not in told()
     assert told("chaos.allowed=true")["CIUIC_CHAOS_ALLOWED"] == "true"
 

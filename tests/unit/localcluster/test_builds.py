@@ -5,8 +5,6 @@ import re
 import pytest
 from localcluster import builds, images
 
-from ciuic_api.job import JobSpec
-
 LISTING = """\
 REF                        TYPE                                       DIGEST      SIZE    PLATFORMS   LABELS
 docker.io/a/train:latest   application/vnd.oci.image.manifest.v1+json sha256:new  1 GiB   linux/amd64 -
@@ -36,8 +34,8 @@ def test_a_chart_without_values_finds_the_operator_that_was_built_here() -> None
     assert f"image: {builds.IMAGES['operator'].name}\n" in (builds.ROOT / "deploy/install.yaml").read_text()
 
 
-def test_a_job_without_an_image_finds_the_trainer_that_was_built_here() -> None:
-    assert JobSpec.model_fields["image"].default == builds.IMAGES["trainer"].name
+def test_demo_installs_the_chart_with_the_built_trainer_image() -> None:
+    assert f"trainerImage={builds.IMAGES['trainer'].name}" in (builds.ROOT / "tools/demo.py").read_text()
 
 
 def test_images_without_a_name_are_found() -> None:

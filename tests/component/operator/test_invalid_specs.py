@@ -1,0 +1,36 @@
+"""Invalid and hostile specs, sent through a real API server to the operator process."""
+
+import json
+from pathlib import Path
+
+from live_job import LiveJob
+from operator_process import OperatorProcess
+
+
+async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(
+    operator: OperatorProcess, job: LiveJob, tmp_path: Path
+) -> None:
+    hostile = {
+        "apiVersion": "ciuic.io/v1alpha1",
+        "kind": "DeepSeekJob",
+        "metadata": {"name": "hostile", "annotations": {"kopf.zalando.org/last-handled-configuration": "not JSON"}},
+        "spec": {"nodes": 1, "command": ["true"], "podTemplate": {"spec": {"ballast": "NESTED"}}},
+    }
+    manifest = tmp_path / "hostile.json"
+    manifest.write_text(json.dumps(hostile).replace('"NESTED"', "[" * 9900 + "]" * 9900))
+    job.kubectl("create", "-f", str(manifest))
+    try:
+        await operator.start()
+        job.kubectl("wait", "dsj/hostile", "--for=jsonpath={.status.reason}=InvalidSpec", "--timeout=60s")
+    finally:
+        job.kubectl("delete", "dsj/hostile")
+
+    job.apply(podTemplate={"spec": {"nodeSelecter": {"a": "b"}}})
+    status = await job.has("the typo is reported", reason="InvalidSpec")
+    assert "spec.podTemplate.spec.nodeSelecter" in status["message"]
+    assert not job.pods()
+
+    job.apply(podTemplate={"spec": {"nodeSelector": {"a": "b"}}})
+    await job.has_pods("tiny-0-0", "tiny-1-1")
+    assert job.pods()["tiny-0-0"]["spec"]["nodeSelector"] == {"a": "b"}
+    assert operator.faults() == []
