@@ -15,7 +15,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: export
-          image: ciuic/deepseek-train:latest
+          image: registry.example.com/ml/deepseek-train:0.1.0 # your trainer image
           imagePullPolicy: IfNotPresent
           command: [ciuic-export]
           args:
