@@ -19,6 +19,8 @@ from .schema import cel
 INT_OR_STRING = "x-kubernetes-int-or-string"
 KEPT = ("type", "description", "default", "enum", "pattern", "required", "format")
 BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
+NUMERIC_BOUNDS = ("minimum", "maximum")
+"""These are left out of the CRD, where a CEL rule enforces the same range with a more helpful message."""
 EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING)
 
 COLUMNS = (
@@ -45,7 +47,7 @@ def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, A
     if "allOf" in node:
         (chosen,) = node["allOf"]
         node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "allOf"}}
-    result: dict[str, Any] = {key: node[key] for key in (*KEPT, *BOUNDS, *EXTENSIONS) if key in node}
+    result: dict[str, Any] = {key: node[key] for key in (*KEPT, *BOUNDS, *NUMERIC_BOUNDS, *EXTENSIONS) if key in node}
     if isinstance(default := result.get("default"), dict):
         # The server fills {} from the defaults of its fields, but checks the default against the object's rules before.
         ruled = "x-kubernetes-validations" in result
@@ -68,13 +70,13 @@ def model_schema(model: type[JobSpec] | type[JobStatus]) -> dict[str, Any]:
     return structural(raw, raw.get("$defs", {}))
 
 
-def without_defaults(node: dict[str, Any]) -> dict[str, Any]:
-    """For status: it is the operator's word, nothing of it is made up by the server."""
-    result = {key: value for key, value in node.items() if key != "default"}
+def remove_keywords(node: dict[str, Any], *keywords: str) -> dict[str, Any]:
+    """Return a copy of a schema without the given keywords at any level."""
+    result = {key: value for key, value in node.items() if key not in keywords}
     if "properties" in result:
-        result["properties"] = {name: without_defaults(child) for name, child in result["properties"].items()}
+        result["properties"] = {name: remove_keywords(child, *keywords) for name, child in result["properties"].items()}
     if "items" in result:
-        result["items"] = without_defaults(result["items"])
+        result["items"] = remove_keywords(result["items"], *keywords)
     return result
 
 
@@ -91,8 +93,9 @@ def custom_resource_definition() -> dict[str, Any]:
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
             "metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 253}}},
-            "spec": model_schema(JobSpec),
-            "status": without_defaults(model_schema(JobStatus)),
+            "spec": remove_keywords(model_schema(JobSpec), *NUMERIC_BOUNDS),
+            # Only the operator writes the status, so the API server must not fill in defaults.
+            "status": remove_keywords(model_schema(JobStatus), "default"),
         },
         "x-kubernetes-validations": [name_rule, *TRANSITIONS],
     }

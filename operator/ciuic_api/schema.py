@@ -1,9 +1,8 @@
 """The base of every API model: camelCase outside, snake_case inside, unknown fields refused, values frozen."""
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler
 from pydantic.alias_generators import to_camel
@@ -49,7 +48,8 @@ def rules(*entries: dict[str, str]) -> dict[str, Any]:
 def bounded(field: str, low: int | float, high: int | float, remedy: str) -> Any:
     """A number from `low` to `high`, as a CEL rule: the server's own `minimum` would not say what to do instead."""
     message = f"{field} must be from {low} to {high}; {remedy}"
-    return Field(json_schema_extra=rules(cel(f"self >= {_literal(low)} && self <= {_literal(high)}", message)))
+    rule = cel(f"self >= {_literal(low)} && self <= {_literal(high)}", message)
+    return Field(json_schema_extra={"minimum": low, "maximum": high} | rules(rule))
 
 
 def folder(field: str) -> Any:
@@ -65,14 +65,13 @@ def out_of_bounds(value: Schema) -> Iterator[str]:
     """The sentences of `bounded` for what no API server has seen: fields of `value`, and of the schemas in it."""
     for name, info in type(value).model_fields.items():
         field = getattr(value, name)
-        extra = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
+        extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
         if isinstance(field, Schema):
             yield from out_of_bounds(field)
-        elif isinstance(field, int | float):
-            for rule in cast(list[dict[str, str]], extra.get("x-kubernetes-validations", [])):
-                bounds = re.fullmatch(r"self >= (\S+) && self <= (\S+)", rule["rule"])
-                if bounds is not None and not float(bounds[1]) <= field <= float(bounds[2]):
-                    yield rule["message"]
+        elif (
+            isinstance(field, int | float) and "minimum" in extra and not extra["minimum"] <= field <= extra["maximum"]
+        ):
+            yield extra["x-kubernetes-validations"][0]["message"]
 
 
 def without_nulls(value: Any) -> Any:

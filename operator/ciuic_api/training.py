@@ -113,7 +113,7 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
         f"type(self) == int ? self >= {low} && self <= {high} : self == 'auto'",
         f"{field} must be from {low} to {high}, or auto; {remedy}",
     )
-    return Field(json_schema_extra={"x-kubernetes-int-or-string": True} | rules(rule))
+    return Field(json_schema_extra={"x-kubernetes-int-or-string": True, "minimum": low, "maximum": high} | rules(rule))
 
 
 EXPERTS_NEED_STAGE_3 = (
