@@ -177,19 +177,35 @@ class CorrelatedFailure(Schema):
     """The last completed step at that time."""
 
 
+class ExclusionReason(enum.StrEnum):
+    REPEATED_FAILURES = "RepeatedFailures"
+    GPU_FAULT = "GpuFault"
+    NETWORK_PARTITION = "NetworkPartition"
+    PREFLIGHT_FAILED = "PreflightFailed"
+    POD_NOT_STARTED = "PodNotStarted"
+    POD_LOST = "PodLost"
+    TERMINATING = "Terminating"
+
+
 class AvoidedNode(Schema):
     """A node that the job's pods keep off: ranks failed there, or it is about to go."""
 
     node: str
+    reason: ExclusionReason
+    """Why the node is excluded. A Terminating node stays excluded for as long as it is tainted or cordoned."""
     why: Annotated[str, Truncated(128)]
     until: str
     """RFC 3339; from then on it is like any other."""
     required: bool = True
     """False: no other node took the pod, so this one is only the last choice."""
-    lost: bool = False
-    """Nobody heard its pod, which says little of a node that is back."""
-    going: bool = False
-    """It is about to be taken away: no choice at all, for as long as its taints say so."""
+
+    @property
+    def lost(self) -> bool:
+        return self.reason is ExclusionReason.POD_LOST
+
+    @property
+    def going(self) -> bool:
+        return self.reason is ExclusionReason.TERMINATING
 
 
 class Budget(Schema):

@@ -27,7 +27,7 @@ from .console import console
 from .errors import CliError, Refused, Unreachable
 from .evidence import evidence_report, failures, printing, slots, why_none
 from .history import history_view
-from .snapshot import Snapshot, avoided, snapshot, watched
+from .snapshot import Snapshot, avoided, describe_excluded_nodes, snapshot, watched
 from .view import job_line, job_list, job_view
 
 LOOK_SECONDS = 1.0
@@ -236,7 +236,7 @@ def avoid_node(
     if not NODE_NAME.fullmatch(node):
         raise CliError(f"{node!r} is no name of a node; `kubectl get nodes` lists them")
     nodes = avoided(job)
-    judged = next((told for told in seen.keeps_off if told.startswith(f"{node} until ")), None)
+    judged = describe_excluded_nodes(job.get("status") or {}).get(node)
     if undo and judged:
         if node in nodes:
             cluster.avoid(job, [one for one in nodes if one != node])

@@ -164,10 +164,17 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
 def _keeps_off(job: Json, status: Json) -> Iterator[str]:
     for node in avoided(job):
         yield f"{node}, as asked"
+    yield from describe_excluded_nodes(status).values()
+
+
+def describe_excluded_nodes(status: Json) -> dict[str, str]:
+    """Describe each node that the operator has excluded, by node name."""
+    descriptions = {}
     for one in status.get("avoided") or ():
         until = one["until"].replace("T", " ").removesuffix("Z")
         last = "" if one.get("required", True) else "; no other node took the pod, so it is the last choice"
-        yield f"{one['node']} until {until} UTC: {one['why']}{last}"
+        descriptions[one["node"]] = f"{one['node']} until {until} UTC: {one['why']}{last}"
+    return descriptions
 
 
 def avoided(job: Json) -> list[str]:

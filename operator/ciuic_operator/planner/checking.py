@@ -6,12 +6,13 @@ Called by `starting` when every agent has checked its pod.
 
 import math
 
+from ciuic_api.jobstatus import ExclusionReason
 from ciuic_api.reasons import Reason
 
 from ..health import Fault, broken_gpus, failed_check
 from ..model import DeletePod, Plan, Pod, World
 from ..silence import STARTING_SECONDS, UNREACHABLE_SECONDS
-from .ladder import AT_ONCE, leaves_node, left_within
+from .ladder import leaves_node, left_within
 from .plans import say, starting_state, waits
 from .pods import age_seconds
 from .saving import is_lost_with, store_is_behind, tried_seconds, waited_seconds
@@ -38,11 +39,11 @@ def _beside_a_broken_gpu(world: World) -> Plan | None:
     fault = next(broken_gpus(world), None)
     if fault is None:
         return None
-    status, moved = leaves_node(world, world.job.status, fault)
-    if not moved:
+    status, excluded, note = leaves_node(world, world.job.status, fault)
+    if not excluded:
         message = f"{fault.message}; no other node is free: the job goes on by itself when the GPU is well, or one is"
         return waits(world, Reason.GPU_FAULT, message)
-    state, message = starting_state(status), fault.message + moved
+    state, message = starting_state(status), fault.message + note
     return say(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
 
 
@@ -70,7 +71,7 @@ def _leaves(world: World, pod: Pod, found: str) -> Plan:
             else "the pod holds a newer checkpoint than S3"
         )
         return waits(world, Reason.PREFLIGHT_FAILED, f"{found}; it is waited for, as {why}")
-    failed = left_within(world, waited_seconds(world), AT_ONCE[Reason.PREFLIGHT_FAILED])
+    failed = left_within(world, waited_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
     if len(failed) >= MOVES and age_seconds(world, pod) < waited_seconds(world):
         return waits(
             world,
@@ -78,8 +79,8 @@ def _leaves(world: World, pod: Pod, found: str) -> Plan:
             f"{found}, as on {' and '.join(failed)} before: mend one of these nodes, or what the job asks for",
         )
     fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, message=found, fingerprint="checks")
-    status, moved = leaves_node(world, world.job.status, fault)
-    if not moved:
+    status, excluded, note = leaves_node(world, world.job.status, fault)
+    if not excluded:
         return waits(
             world,
             Reason.PREFLIGHT_FAILED,
@@ -90,7 +91,7 @@ def _leaves(world: World, pod: Pod, found: str) -> Plan:
         status,
         starting_state(status),
         Reason.PREFLIGHT_FAILED,
-        found + moved,
+        found + note,
         actions=(DeletePod(name=pod.name, uid=pod.uid, why="its checks fail"),),
         urgent=True,
         warning=True,

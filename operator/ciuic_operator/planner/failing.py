@@ -151,9 +151,9 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
         return end
     if _is_last_try(world, status, fault) and (waits := before_last_try(world, fault)) is not None:
         return waits
-    status, moved = leaves_node(world, status, fault)
-    if moved and status.last_failure is not None:
-        fault = replace(fault, message=fault.message + moved)
+    status, excluded, note = leaves_node(world, status, fault)
+    if excluded and status.last_failure is not None:
+        fault = replace(fault, message=fault.message + note)
         status = changed(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
     return _anew(world, status, fault)
 

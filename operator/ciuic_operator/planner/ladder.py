@@ -7,8 +7,9 @@ the pod stays: to move it would cost its memory tier and help nobody.
 
 from collections.abc import Set
 from datetime import timedelta
+from typing import NamedTuple
 
-from ciuic_api.jobstatus import AVOIDED_KEPT, GOING_KEPT, AvoidedNode, JobStatus, LedgerEntry
+from ciuic_api.jobstatus import AVOIDED_KEPT, GOING_KEPT, AvoidedNode, ExclusionReason, JobStatus, LedgerEntry
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.protocol import FailureKind
 from ciuic_api.reasons import Reason
@@ -19,15 +20,14 @@ from ..silence import SILENT_SECONDS, lost_pods, unreachable_pods
 from ..status import changed, parse_time, seconds_since, timestamp
 
 FAILURES_ON_A_NODE = 2
-AT_ONCE = {
-    Reason.GPU_FAULT: "a GPU was broken",
-    Reason.PODS_APART: "its pod was cut off from the others",
-    Reason.PREFLIGHT_FAILED: "the checks of its pod failed",
+EXCLUDED_IMMEDIATELY = {
+    Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU was broken"),
+    Reason.PODS_APART: (ExclusionReason.NETWORK_PARTITION, "its pod was cut off from the others"),
+    Reason.PREFLIGHT_FAILED: (ExclusionReason.PREFLIGHT_FAILED, "the checks of its pod failed"),
 }
-"""What no restart mends."""
+"""A restart on the same node cannot fix these faults, so their first occurrence excludes the node."""
 AVOIDED_SECONDS = 24 * 3600
 """Failed ones, and those that are about to go."""
-NO_START = "a pod did not start there"
 FITS_NOWHERE_SECONDS = 10.0
 """How long the scheduler may look for another node."""
 TRIED_AGAIN_SECONDS = 600
@@ -47,6 +47,15 @@ BLAMES_NODE = frozenset(
 only beside another one: it may be damaged."""
 
 
+class NodeDecision(NamedTuple):
+    """The result of deciding whether a fault excludes its node."""
+
+    status: JobStatus
+    excluded: bool = False
+    note: str = ""
+    """Text to append to the message of the fault."""
+
+
 def looks_elsewhere(world: World) -> bool:
     """Whether it matters which nodes are free: all of the cluster have to be looked at to know."""
     job = world.job
@@ -60,50 +69,57 @@ def looks_elsewhere(world: World) -> bool:
     )
 
 
-def leaves_node(world: World, status: JobStatus, fault: Fault) -> tuple[JobStatus, str]:
-    """The status in which the fault's node is avoided, and what to say of it; as it was, and nothing, when it stays.
+def leaves_node(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
+    """Decide whether a fault excludes its node, and record the exclusion in the status.
 
     `status` has the fault as its newest entry in the ledger. Failures in a row on different nodes are the job's own.
     """
-    node, lost, broken = fault.node, fault.reason is Reason.POD_LOST, AT_ONCE.get(fault.reason)
-    known = next((one for one in status.avoided if one.node == node and one.why != NO_START), None)
+    node, lost, broken = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
+    known = next(
+        (one for one in status.avoided if one.node == node and one.reason is not ExclusionReason.POD_NOT_STARTED), None
+    )
     if node is None or (known is not None and known.required):
-        return status, ""
+        return NodeDecision(status)
     if known is not None and not (
         known.lost or lost or (broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS)
     ):
-        return status, ""
+        return NodeDecision(status)
     if fault.kind is FailureKind.OUT_OF_MEMORY:
-        return status, ""
+        return NodeDecision(status)
     if not lost and not broken and not _is_suspect(world, status, node, fault.reason):
-        return status, ""
+        return NodeDecision(status)
     if lost and any(agent.fresh and world.current[slot].node == node for slot, agent in world.heard.items()):
-        return status, ""  # what else is there is heard: it is the pod, not its node
+        return NodeDecision(status)  # what else is there is heard: it is the pod, not its node
     others = _others(world, node)
     if lost:
-        return _leaves_lost(world, status, node, others)
+        return _exclude_lost_node(world, status, node, others)
     if not others - _kept_off(world, status):
-        return status, ""
+        return NodeDecision(status)
+    reason = ExclusionReason.REPEATED_FAILURES
     why = f"{FAILURES_ON_A_NODE} failures in a row, {fault.reason} of attempt {status.attempt} the last"
     told = f"; node {node} had the failure before it too: its pods go to another node"
     if broken:
-        why, told = f"{broken} in attempt {status.attempt}", "; its pods go to another node"
+        reason, description = broken
+        why, told = f"{description} in attempt {status.attempt}", "; its pods go to another node"
     if fault.reason is Reason.RESTORE_FAILED:
         told = f"; node {node} could not restore the one before it either: both are tried again on another node"
         status = _with_another_try(status, node)
-    return given_up(world, status, node, why), told
+    return NodeDecision(exclude_node(world, status, node, reason, why), excluded=True, note=told)
 
 
-def _leaves_lost(world: World, status: JobStatus, node: str, others: Set[str]) -> tuple[JobStatus, str]:
-    """Kubernetes still calls it ready, and would give it the new pod."""
-    why, told = f"its pod of attempt {status.attempt} was lost", "; the new one goes to another node"
-    if others - _kept_off(world, status):
-        return given_up(world, status, node, why, lost=True), told
-    with_lost = _with_lost_nodes(status)
-    if others - _kept_off(world, with_lost):  # one that is back is better than one on which nothing runs
-        return given_up(world, with_lost, node, why, lost=True), told
-    # None is free, and one may have room beside other pods.
-    return given_up(world, status, node, why, required=False, lost=True), f"{told}, if one has room"
+def _exclude_lost_node(world: World, status: JobStatus, node: str, others: Set[str]) -> NodeDecision:
+    """Exclude the node of a lost pod. Kubernetes still considers it ready and would schedule the replacement there."""
+    why, note = f"its pod of attempt {status.attempt} was lost", "; the new one goes to another node"
+    required = True
+    if not others - _kept_off(world, status):
+        relaxed = _with_lost_nodes(status)
+        if others - _kept_off(world, relaxed):
+            status = relaxed  # A node that was lost earlier and has returned is the better choice.
+        else:
+            # No node is free, but one that runs other pods may still have capacity.
+            required, note = False, f"{note}, if one has room"
+    status = exclude_node(world, status, node, ExclusionReason.POD_LOST, why, required=required)
+    return NodeDecision(status, excluded=True, note=note)
 
 
 def _others(world: World, node: str) -> set[str]:
@@ -119,23 +135,21 @@ def _is_unfit(world: World, spare: Pod) -> bool:
     return agent is not None and bool(unusable(agent.report))
 
 
-def given_up(
-    world: World, status: JobStatus, node: str, why: str, *, required: bool = True, lost: bool = False
+def exclude_node(
+    world: World, status: JobStatus, node: str, reason: ExclusionReason, why: str, *, required: bool = True
 ) -> JobStatus:
-    """The status in which new pods keep off this node; or, not `required`, use it only where there is no other."""
+    """Keep new pods off a node for a day. If the exclusion is not `required`, they may use it as a last resort."""
     until = timestamp(world.now + timedelta(seconds=AVOIDED_SECONDS))
-    entry = AvoidedNode(node=node, why=why, until=until, required=required, lost=lost)
+    entry = AvoidedNode(node=node, reason=reason, why=why, until=until, required=required)
     others = [one for one in status.avoided if one.node != node]
     failed = (*(one for one in others if not one.going), entry)[-AVOIDED_KEPT:]
     return changed(status, avoided=(*failed, *(one for one in others if one.going)))
 
 
-def left_within(world: World, seconds: float, why: str) -> list[str]:
-    """Nodes that were given up for this reason since then."""
+def left_within(world: World, seconds: float, reason: ExclusionReason) -> list[str]:
+    """Return the nodes that were excluded for this reason within the last `seconds`."""
     return [
-        one.node
-        for one in world.job.status.avoided
-        if one.why.startswith(why) and _avoided_seconds(world, one) <= seconds
+        one.node for one in world.job.status.avoided if one.reason is reason and _avoided_seconds(world, one) <= seconds
     ]
 
 
@@ -221,7 +235,7 @@ def with_avoided(world: World) -> JobStatus:
     ended = {pod.node for pod in pods if pod.deleting or (pod.status_reason in EVICTIONS and pod.phase != "Failed")}
     until = timestamp(world.now + timedelta(seconds=AVOIDED_SECONDS))
     going = tuple(
-        AvoidedNode(node=name, why="it is about to go", until=until, going=True)
+        AvoidedNode(node=name, reason=ExclusionReason.TERMINATING, why="it is about to go", until=until)
         for name in sorted((leaving | (stay_away & ended)) - {one.node for one in kept})
     )
     leaves = (*(one for one in kept if one.going), *going)[:GOING_KEPT]

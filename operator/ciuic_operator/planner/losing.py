@@ -24,9 +24,9 @@ def lost(world: World) -> Plan | None:
     if status.released:
         return restart(world, status, lost_at_once(found))
     actions = tuple(DeletePod(name=one.pod.name, uid=one.pod.uid, why="nobody hears it") for one in found)
-    status, moved = leaves_node(world, status, lost_at_once(found))
+    status, _, note = leaves_node(world, status, lost_at_once(found))
     names = ", ".join(one.pod.name for one in found[:4])
-    message = f"replacing {names}: nobody hears {'it' if len(found) == 1 else 'them'}{moved}"
+    message = f"replacing {names}: nobody hears {'it' if len(found) == 1 else 'them'}{note}"
     return say(
         world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True, recheck_after=1.0
     )

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from ciuic_api.jobstatus import ExclusionReason
 from ciuic_api.protocol import AgentState
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Judgement
@@ -12,7 +13,7 @@ from ..manifests import pod_template_hash
 from ..model import Action, CreatePod, DeletePod, Plan, Pod, World
 from ..silence import STARTING_SECONDS, UNREACHABLE_SECONDS, unheard_seconds, unreachable_pods
 from ..status import changed
-from .ladder import NO_START, fits_nowhere, given_up, last_choice, leaves_node, left_within
+from .ladder import exclude_node, fits_nowhere, last_choice, leaves_node, left_within
 from .plans import say, starting_state, waits
 from .saving import is_lost_with, is_ruined, saved_first, store_is_behind, to_leave, waited_seconds
 
@@ -228,12 +229,19 @@ def _is_held_up_by_its_node(world: World, pod: Pod) -> bool:
 
 def _is_node_blamed(world: World) -> bool:
     """Since the ranks are to start, for a pod that did not: the next time it may be no node's fault."""
-    return bool(left_within(world, waited_seconds(world), NO_START))
+    return bool(left_within(world, waited_seconds(world), ExclusionReason.POD_NOT_STARTED))
 
 
 def _elsewhere(world: World, pod: Pod, reason: Reason, message: str) -> Plan:
     """The next pass makes it anew. Other pods of the job may be well on that node."""
-    status = given_up(world, world.job.status, pod.node or "", NO_START, required=False)
+    status = exclude_node(
+        world,
+        world.job.status,
+        pod.node or "",
+        ExclusionReason.POD_NOT_STARTED,
+        "a pod did not start there",
+        required=False,
+    )
     message = f"{message}; it is tried on another node, if there is one"
     actions = (DeletePod(name=pod.name, uid=pod.uid, why="it does not start on its node"),)
     return say(world, status, starting_state(status), reason, message, actions=actions, warning=True, recheck_after=1.0)
@@ -253,13 +261,13 @@ def _replaced(world: World, pod: Pod) -> Plan:
     fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, message=why, fingerprint=str(Reason.POD_LOST))
     heard_before = pod.uid in world.agents  # else the node may be no better than one with failures
     status = world.job.status if heard_before else last_choice(world.job.status)
-    status, moved = leaves_node(world, status, fault)
+    status, _, note = leaves_node(world, status, fault)
     return say(
         world,
         status,
         starting_state(status),
         Reason.AGENT_UNREACHABLE,
-        f"{what_it_waits_for(world, pod)[1]}; it is replaced{moved}",
+        f"{what_it_waits_for(world, pod)[1]}; it is replaced{note}",
         actions=(DeletePod(name=pod.name, uid=pod.uid, why=why),),
         urgent=True,
         warning=True,

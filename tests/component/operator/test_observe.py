@@ -122,7 +122,10 @@ async def test_the_plain_facts() -> None:
 
 async def test_a_node_that_goes_is_looked_at_until_it_has_gone() -> None:
     """None of the job's pods is there any more."""
-    avoided = [{"node": "n1", "why": "", "until": "2026-12-01T00:00:00Z", "going": going} for going in (True, False)]
+    avoided = [
+        {"node": "n1", "why": "", "until": "2026-12-01T00:00:00Z", "reason": reason}
+        for reason in ("Terminating", "PodLost")
+    ]
     sources = Sources(job_body("u", 5, status={"avoided": [avoided[0], avoided[1] | {"node": "n2"}]}))
     for name in ("n1", "n2"):
         node = Node(name=name, ready=True, unreachable=False, cordoned=True)

@@ -23,7 +23,7 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.jobstatus import AvoidedNode
+from ciuic_api.jobstatus import AvoidedNode, ExclusionReason
 from ciuic_api.protocol import RANKS_REMAIN
 from ciuic_api.reasons import Reason
 from ciuic_operator.model import DeletePod, EmitEvent
@@ -53,9 +53,12 @@ from unit.operator.situations import (
 
 def failed_checks(until: str) -> JobStatus:
     """A node is given up for a day."""
-    why = "the checks of its pod failed in attempt 1"
     return RAN_BEFORE.model_copy(
-        update={"avoided": tuple(AvoidedNode(node=node, why=why, until=until) for node in "ab")}
+        update={
+            "avoided": tuple(
+                AvoidedNode(node=node, reason=ExclusionReason.PREFLIGHT_FAILED, why="", until=until) for node in "ab"
+            )
+        }
     )
 
 

@@ -22,7 +22,7 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.jobstatus import AvoidedNode, Pace
+from ciuic_api.jobstatus import AvoidedNode, ExclusionReason, Pace
 from ciuic_api.protocol import Evidence, GpuFault, RankState, Report
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Watchdog
@@ -159,7 +159,9 @@ def test_no_rank_is_started_beside_a_broken_gpu() -> None:
 def test_a_node_that_was_left_in_vain_is_left_again_after_ten_minutes(minutes: int, leaves: bool) -> None:
     """No node had room for its pod then. The GPU is broken still, and one may be free since."""
     until = timestamp(NOW + timedelta(seconds=AVOIDED_SECONDS, minutes=-minutes))
-    last_choice = AvoidedNode(node="node1", why="a GPU was broken", until=until, required=False)
+    last_choice = AvoidedNode(
+        node="node1", reason=ExclusionReason.GPU_FAULT, why="a GPU was broken", until=until, required=False
+    )
     reports = quiet(0, 2), quiet(1, 2, gpu_faults=(GpuFault(gpu=3, recovery=1),))
     plan = decided(*reports, of=job(restarting(avoided=(last_choice,))), free=("node2",))
     assert [one.required for one in plan.status.avoided] == [leaves]

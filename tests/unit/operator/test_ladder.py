@@ -23,7 +23,7 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.jobstatus import AvoidedNode
+from ciuic_api.jobstatus import AvoidedNode, ExclusionReason
 from ciuic_api.names import SPARE
 from ciuic_api.protocol import GpuFault
 from ciuic_api.reasons import Reason
@@ -252,14 +252,14 @@ def test_another_node_has_the_same_devices_and_no_other_taints(
     """Who sees that a GPU is broken taints its node."""
     of = world(job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert bool(leaves_node(of, of.job.status, broken)[1]) == leaves
+    assert leaves_node(of, of.job.status, broken).excluded == leaves
 
 
 def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_failures_is_not() -> None:
     def seen(*free: str) -> tuple[World, JobStatus]:
         avoided = tuple(
-            AvoidedNode(node=name, why="", until="2099-01-01T00:00:00Z", lost=name == "back")
-            for name in ("bad", "back")
+            AvoidedNode(node=name, why="", until="2099-01-01T00:00:00Z", reason=reason)
+            for name, reason in (("bad", ExclusionReason.REPEATED_FAILURES), ("back", ExclusionReason.POD_LOST))
         )
         of = world(
             job(status(State.RUNNING, avoided=avoided)),
@@ -270,9 +270,9 @@ def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_
         return of, of.job.status
 
     lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
-    after, _ = leaves_node(*seen("bad", "back"), lost)
+    after = leaves_node(*seen("bad", "back"), lost).status
     assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": False, "node1": True}
-    after, _ = leaves_node(*seen("bad"), lost)
+    after = leaves_node(*seen("bad"), lost).status
     assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": True, "node1": False}, (
         "it may be back sooner than a bad one is well; one with other pods may have room meanwhile"
     )
@@ -286,4 +286,4 @@ def test_the_node_of_a_spare_is_free_if_the_spare_is_well(faults: tuple[GpuFault
     said = replace(of.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
     of = replace(of, agents={**of.agents, spare.uid: said})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert bool(leaves_node(of, of.job.status, broken)[1]) is leaves
+    assert leaves_node(of, of.job.status, broken).excluded is leaves

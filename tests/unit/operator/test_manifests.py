@@ -13,7 +13,7 @@ import pytest
 
 from builders import UID, job, status
 from ciuic_api import agent_config
-from ciuic_api.jobstatus import AvoidedNode
+from ciuic_api.jobstatus import AvoidedNode, ExclusionReason
 from ciuic_api.names import SPARE
 from ciuic_operator.manifests import Platform, memory_tier_bytes, memory_tier_problem, rank_pod
 from ciuic_operator.merging import merged
@@ -234,7 +234,13 @@ def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
 
 def test_nodes_with_failures_are_kept_off_and_later_the_last_choice() -> None:
     def affinity(required: bool, **fields: Any) -> dict[str, Any]:
-        failed = AvoidedNode(node="node8", why="", until="2026-12-01T12:00:00Z", required=required)
+        failed = AvoidedNode(
+            reason=ExclusionReason.REPEATED_FAILURES,
+            node="node8",
+            why="",
+            until="2026-12-01T12:00:00Z",
+            required=required,
+        )
         body = rank_pod(replace(job(status(avoided=(failed,)), **fields), avoid_nodes=("node7",)), 0, 0, PLATFORM)
         found: dict[str, Any] = body["spec"]["affinity"]["nodeAffinity"]
         return found | {"told": body["metadata"]["annotations"]["ciuic.io/avoid-nodes"]}

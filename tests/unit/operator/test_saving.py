@@ -24,7 +24,7 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.jobstatus import AvoidedNode, CheckpointSeen, Condition, Pause
+from ciuic_api.jobstatus import AvoidedNode, CheckpointSeen, Condition, ExclusionReason, Pause
 from ciuic_api.protocol import GpuFault, RankState, Report, RestoreFailure, Rollback, UploadState
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
@@ -34,7 +34,9 @@ from unit.operator.situations import creates, deletes, drained, ledger, silent
 
 HELD = (checkpoint(90), checkpoint(80))
 STALE = Condition(type="CheckpointStale", status="True", reason="UploadsFail", last_transition_time="x")
-SUSPECT = AvoidedNode(node="node1", why="2 failures in a row", until="2026-12-01T00:00:00Z")
+SUSPECT = AvoidedNode(
+    reason=ExclusionReason.REPEATED_FAILURES, node="node1", why="2 failures in a row", until="2026-12-01T00:00:00Z"
+)
 LEAVES = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
 
 
