@@ -139,6 +139,12 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
 class PreflightProblem(Message, frozen=True, kw_only=True, omit_defaults=True):
     code: str
     message: str
+    advice: str = ""
+    """How to correct the spec, if the spec rather than the node is at fault."""
+
+    @property
+    def full_message(self) -> str:
+        return f"{self.message}; {self.advice}" if self.advice else self.message
 
 
 class Preflight(Message, frozen=True, kw_only=True, omit_defaults=True):

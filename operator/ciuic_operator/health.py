@@ -149,7 +149,7 @@ def _troubled(world: World) -> list[int]:
 def failed_check(report: Report) -> str:
     """What the agent found first when it looked at its pod before any rank; empty when all is as asked for."""
     problems = report.preflight.problems if report.preflight is not None else ()
-    return problems[0].message if problems else ""
+    return problems[0].full_message if problems else ""
 
 
 def unusable(report: Report) -> str:

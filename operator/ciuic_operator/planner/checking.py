@@ -9,7 +9,7 @@ import math
 from ciuic_api.jobstatus import ExclusionReason
 from ciuic_api.reasons import Reason
 
-from ..health import Fault, broken_gpus, failed_check
+from ..health import Fault, broken_gpus
 from ..model import DeletePod, Plan, Pod, World
 from ..silence import STARTING_SECONDS, UNREACHABLE_SECONDS
 from .ladder import leaves_node, left_within
@@ -23,15 +23,19 @@ MOVES = 2
 
 def unfit(world: World) -> Plan | None:
     """One pod at a time: there may be fewer free nodes than pods that want one."""
-    failed = {slot: found for slot, report in world.reports.items() if (found := failed_check(report))}
+    failed = {
+        slot: report.preflight.problems[0]
+        for slot, report in world.reports.items()
+        if report.preflight is not None and report.preflight.problems
+    }
     if not failed:
         return _beside_a_broken_gpu(world)
     slot, problem = next(iter(failed.items()))
     if not _has_run(world) or len(failed) > max(1, world.job.spec.nodes // 2):
-        return waits(world, Reason.PREFLIGHT_FAILED, f"slot {slot}: {problem}")
-    # What an agent advises, to change the job, is for one that has never run: it knows its own pod alone.
-    pod, found = world.current[slot], problem.partition(";")[0]
-    return _leaves(world, pod, f"{found} ({pod.place})")
+        return waits(world, Reason.PREFLIGHT_FAILED, f"slot {slot}: {problem.full_message}")
+    # The same spec has passed before, so the advice to change it is left out.
+    pod = world.current[slot]
+    return _leaves(world, pod, f"{problem.message} ({pod.place})")
 
 
 def _beside_a_broken_gpu(world: World) -> Plan | None:

@@ -37,7 +37,7 @@ def test_an_interface_of_no_use_is_named_beside_the_others(
     network: Path, interface: str, code: str, sentence: str
 ) -> None:
     problem = preflight.check(interface, network).problems[0]
-    assert problem.code == code and problem.message.startswith(sentence)
+    assert problem.code == code and problem.full_message.startswith(sentence)
 
 
 def test_one_that_is_up_and_none_at_all_are_no_problem(network: Path) -> None:

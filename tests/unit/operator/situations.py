@@ -188,7 +188,7 @@ def unfit(now: JobStatus, *slots: int, free: bool = True, new: bool = False, **f
     """The interface of these slots' pods is down, and a node like theirs may be free. `fields` are of all reports. `new`:
     the pods were made since the ranks ended."""
     advice = "up are eth0, lo; delete the job and apply it again with another"
-    down = PreflightProblem(code="InterfaceDown", message=f"network.interface ib0 is down; {advice}")
+    down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
     reports = {slot: quiet(slot, 2, **fields) for slot in (0, 1)}
     reports |= {slot: quiet(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}

@@ -23,15 +23,17 @@ def _interface_problem(name: str | None, network: Path) -> PreflightProblem | No
     # Where the node bonds interfaces, there is a file among them.
     there = sorted(entry.name for entry in network.iterdir() if entry.is_dir()) if network.is_dir() else []
     if name not in there:
-        message = (
-            f"network.interface {name} does not exist in the pod; there are {', '.join(there) or 'none'}; {_AGAIN}, or for one"
+        message = f"network.interface {name} does not exist in the pod"
+        advice = (
+            f"there are {', '.join(there) or 'none'}; {_AGAIN}, or for one"
             " of the node with podTemplate.spec.hostNetwork: true"
         )
-        return PreflightProblem(code="InterfaceMissing", message=message)
+        return PreflightProblem(code="InterfaceMissing", message=message, advice=advice)
     up = [other for other in there if _is_up(network / other)]
     if name not in up:
-        message = f"network.interface {name} is down; up are {', '.join(up) or 'none'}; {_AGAIN}"
-        return PreflightProblem(code="InterfaceDown", message=message)
+        message = f"network.interface {name} is down"
+        advice = f"up are {', '.join(up) or 'none'}; {_AGAIN}"
+        return PreflightProblem(code="InterfaceDown", message=message, advice=advice)
     return None
 
 
@@ -45,6 +47,7 @@ def _shm_problem() -> PreflightProblem | None:
     volume = os.statvfs("/dev/shm")
     size = volume.f_blocks * volume.f_frsize
     if size < SHM_WARNING_BYTES:
-        message = f"/dev/shm has {size // 2**20} MiB, collectives need at least 64; raise memory.shm: {_AGAIN}"
-        return PreflightProblem(code="SharedMemory", message=message)
+        message = f"/dev/shm has {size // 2**20} MiB, collectives need at least 64"
+        advice = f"raise memory.shm: {_AGAIN}"
+        return PreflightProblem(code="SharedMemory", message=message, advice=advice)
     return None

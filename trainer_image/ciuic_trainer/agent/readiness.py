@@ -48,7 +48,7 @@ class Readiness:
                 checked = Preflight(problems=(problem,))
             if checked != self.checked:
                 for problem in checked.problems:
-                    logger.error("%s: %s", problem.code, problem.message)
+                    logger.error("%s: %s", problem.code, problem.full_message)
             self.verified, self.checked = verified, checked
             self._told()
             if not checked.problems:
