@@ -11,6 +11,7 @@ from .watching import MAX_RESTARTS
 LINEAGE_KEPT, LEDGER_KEPT, QUARANTINE_KEPT, SKIPS_KEPT = 16, 8, 8, 8
 AVOIDED_KEPT, GOING_KEPT = 8, 24
 """Entries of the status' lists: the API server refuses a whole status for one too many."""
+FINDINGS_KEPT = 4
 LEDGER_MAX = 20
 """Room for the LEDGER_KEPT newest failures and for the older ones that limits still depend on."""
 MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
@@ -250,6 +251,8 @@ class Condition(Schema):
     node: str | None = None
     evidence: Annotated[str | None, Truncated(1280)] = None
     """Of ranks that stand still: where their stacks are kept."""
+    findings: Annotated[tuple[str, ...], Truncated(FINDINGS_KEPT)] = ()
+    """Stable identifiers of the problems in the message. They prevent repeated alerts for the same problem."""
     last_transition_time: str
     observed_generation: int = 0
 
@@ -301,6 +304,8 @@ class JobStatus(Schema):
     last_committed: CheckpointSeen | None = None
     """Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts at step 0."""
     last_failure: Failure | None = None
+    announces_restart: bool = False
+    """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
     ledger: Annotated[tuple[LedgerEntry, ...], Truncated(LEDGER_MAX)] = ()
     """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
     account: Account | None = None

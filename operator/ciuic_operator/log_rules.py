@@ -29,6 +29,11 @@ class Finding:
     seconds_ago: float
     kind: FailureKind = FailureKind.OTHER
 
+    @property
+    def key(self) -> str:
+        """The identifier of this finding in the LogRule condition."""
+        return self.rule.name if self.rank is None else f"{self.rule.name}/{self.rank}"
+
 
 def followed(job: Job) -> tuple[LogRule, ...]:
     """The job's own, and the shipped ones whose names it does not take."""
@@ -48,7 +53,7 @@ def acts(job: Job, finding: Finding) -> bool:
 def said(world: World) -> Iterator[Finding]:
     """Lines that are faults: of each rule the one that the job's condition names, or else the oldest."""
     reports = _reports(world, AgentState.RUNNING, AgentState.EXITED)
-    told = next((one.message for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE), "")
+    reported = next((one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE), ())
     for rule in followed(world.job) if reports else ():
         if rule.waits:
             continue
@@ -69,7 +74,7 @@ def said(world: World) -> Iterator[Finding]:
         ]
         if found:
             # Ranks print the same line at the same moment: which of them was first differs from report to report.
-            yield max(found, key=lambda one: (one.message in told, one.seconds_ago))
+            yield max(found, key=lambda one: (one.key in reported, one.seconds_ago))
 
 
 def unsaid(world: World) -> Iterator[Finding]:

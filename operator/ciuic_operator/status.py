@@ -46,7 +46,13 @@ def in_state(
     """The status with state, reason and message set and the conditions that follow from them."""
     since = status.state_since if status.state is state and status.state_since else timestamp(now)
     status = changed(
-        status, state=state, state_since=since, reason=str(reason), message=message, observed_generation=generation
+        status,
+        state=state,
+        state_since=since,
+        reason=str(reason),
+        message=message,
+        announces_restart=False,
+        observed_generation=generation,
     )
     verdicts = {
         ConditionKind.RUNNING: state is State.RUNNING,

@@ -61,9 +61,11 @@ OF_AN_ATTEMPT = (AlertKind.STALLED, AlertKind.AGENT_UNREACHABLE, AlertKind.SLOW_
 
 def waits(status: JobStatus) -> bool:
     """Whether an alert of kind Waiting about this job is still true. A restart, which is told as such, may have the same reason."""
-    failure = status.last_failure
-    restarts = failure is not None and (status.reason, status.message) == (failure.reason, failure.message)
-    return status.state not in (*TERMINAL, State.RUNNING) and status.reason in NEEDS_SOMEBODY and not restarts
+    return (
+        status.state not in (*TERMINAL, State.RUNNING)
+        and status.reason in NEEDS_SOMEBODY
+        and not status.announces_restart
+    )
 
 
 def restarts(status: JobStatus) -> bool:
@@ -109,7 +111,9 @@ def raised(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]:
         yield alert(kind=AlertKind.RESTARTING, over=True, quiet=True, message="")
     for kind in CONDITIONS:
         known, holds = held(before, kind), held(after, kind)
-        if holds and (not known or known.reason != holds.reason or (kind in TOLD_ONCE and _says_more(known, holds))):
+        if holds and (
+            not known or known.reason != holds.reason or (kind in TOLD_ONCE and _has_new_finding(known, holds))
+        ):
             # The place is that of the first sentence, which may have been told before.
             is_same = known is not None and kind in TOLD_ONCE and known.slot == holds.slot
             placed = {"message": holds.message} if is_same else _placed(holds)
@@ -193,6 +197,5 @@ def _same_recovery(failure: Failure, before: JobStatus) -> bool:
     return known is not None and (known.at, known.recovered_seconds) == (failure.at, failure.recovered_seconds)
 
 
-def _says_more(before: Condition, after: Condition) -> bool:
-    """Whether there is a new sentence among those of a condition, not only one less."""
-    return not {*after.message.split("; ")} <= {*before.message.split("; ")}
+def _has_new_finding(before: Condition, after: Condition) -> bool:
+    return not set(after.findings) <= set(before.findings)

@@ -12,7 +12,7 @@ from ..silence import UNREACHABLE_SECONDS, unreachable_pods
 from ..status import changed, seconds_since, timestamp
 from .failing import restart
 from .hanging import standstill
-from .plans import fail, say, settled
+from .plans import fail, keep_state, say, settled
 from .restore import known_attempts
 from .saving import finish_seconds
 
@@ -49,8 +49,7 @@ def finished(world: World) -> Plan | None:
     recheck = FINISH_LIMIT_SECONDS / 2 if living else 3600.0
     if ttl is not None:
         recheck = min(recheck, max(ttl - over, 1.0))
-    reason = Reason.named(status.reason)
-    return Plan(reason=reason, message=status.message, status=status, actions=tuple(actions), recheck_after=recheck)
+    return keep_state(world, actions=tuple(actions), recheck_after=recheck)
 
 
 def _uploads(world: World, pod: Pod) -> bool:

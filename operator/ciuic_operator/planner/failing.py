@@ -27,7 +27,7 @@ from .breaker import before_last_try, has_made_progress, is_correlated, paused, 
 from .failure_history import list_crash_loop_candidates, prune_history
 from .ladder import leaves_node
 from .parting import last_checkpoint
-from .plans import fail, next_attempt, say
+from .plans import fail, keep_state, next_attempt, say
 
 CRASH_LOOP_FAILURES = 3
 LASTS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
@@ -49,8 +49,7 @@ def failed(world: World) -> Plan | None:
     if of_ranks and (silent := lost_pods(world, SILENT_SECONDS)):
         return restart(world, status, lost_at_once(silent))
     if of_ranks and _is_unclear(world, found):
-        reason = Reason.named(status.reason)
-        return say(world, status, status.state, reason, status.message, recheck_after=1.0)
+        return keep_state(world)
     if found and (message := last_checkpoint(world)):
         return say(world, status, status.state, Reason.LEAVING, message, recheck_after=1.0)
     return restart(world, status, _dated(world, found)) if found else None
@@ -177,9 +176,10 @@ def _anew(world: World, status: JobStatus, fault: Fault) -> Plan:
     kind = "disruption" if not fault.counted else "hardware" if fault.reason in HARDWARE else "software"
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
     status = changed(next_attempt(world, status), restarts=counts.model_copy(update=updates))
-    return say(
+    plan = say(
         world, status, State.RESTARTING, fault.reason, fault.message, urgent=True, warning=True, recheck_after=0.0
     )
+    return replace(plan, status=changed(plan.status, announces_restart=True))
 
 
 def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:

@@ -1,13 +1,14 @@
 """How rules say what they decided. Pure."""
 
 from dataclasses import replace
+from typing import NamedTuple
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import MESSAGE_MAX, JobStatus, State
 from ciuic_api.reasons import Reason
 
 from ..model import Action, EmitEvent, Plan, World
-from ..status import changed, in_state, timestamp, with_condition, without
+from ..status import changed, held, in_state, timestamp, with_condition, without
 
 PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.CHOOSING_RESTORE})
 """Ordinary waits of a second or two: in the status, but not worth an event each."""
@@ -47,26 +48,45 @@ def say(
     )
 
 
-def with_warning(
-    world: World, plan: Plan, kind: ConditionKind, message: str, slot: int | None = None, rank: int | None = None
-) -> Plan:
-    """A condition named like the reason while there is a message, and an event when it begins or says another thing."""
-    status, reason, message = plan.status, Reason.named(kind), message[:MESSAGE_MAX]
-    told = next((condition for condition in status.conditions if condition.type == kind), None)
-    if told is None and not message:
+def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
+    """Build a plan that leaves the job's state, reason and message as they are."""
+    status = world.job.status
+    return Plan(
+        reason=Reason.named(status.reason),
+        message=status.message,
+        status=status,
+        actions=actions,
+        recheck_after=recheck_after,
+    )
+
+
+class Notice(NamedTuple):
+    """The content of a warning condition. An empty message means that there is nothing to report."""
+
+    message: str = ""
+    slot: int | None = None
+    rank: int | None = None
+    findings: tuple[str, ...] = ()
+
+
+def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) -> Plan:
+    """Set or clear a warning condition. An event is emitted when the warning appears and when its content changes."""
+    status, current = plan.status, held(plan.status, kind)
+    if current is not None and world.reconnecting:
         return plan
-    if told is not None and told.status == "True":
-        if world.reconnecting:
+    if not notice.message:
+        if current is None:
             return plan
-        if told.message != message:
-            status, told = without(status, told), None
-    pod = world.current.get(slot) if slot is not None else None
-    place = {"slot": slot, "rank": rank, "node": pod.node if pod is not None else None}
-    status = with_condition(status, kind, bool(message), kind if message else "Over", message, world.now, **place)
-    if message and (told is None or told.status == "False"):
-        event = EmitEvent(reason=reason, message=message, warning=True)
-        return replace(plan, status=status, actions=(*plan.actions, event))
-    return replace(plan, status=status)
+        return replace(plan, status=with_condition(status, kind, False, "Over", "", world.now))
+    if current is not None:
+        if (current.message, current.findings) == (notice.message[:MESSAGE_MAX], notice.findings):
+            return plan
+        status = without(status, current)
+    pod = world.current.get(notice.slot) if notice.slot is not None else None
+    place = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
+    status = with_condition(status, kind, True, kind, notice.message, world.now, findings=notice.findings, **place)
+    event = EmitEvent(reason=Reason.named(kind), message=notice.message, warning=True)
+    return replace(plan, status=status, actions=(*plan.actions, event))
 
 
 def settled(world: World, status: JobStatus) -> JobStatus:

@@ -14,7 +14,7 @@ from ..model import Action, CreatePod, DeletePod, Plan, Pod, World
 from ..silence import STARTING_SECONDS, UNREACHABLE_SECONDS, unheard_seconds, unreachable_pods
 from ..status import changed
 from .ladder import exclude_node, fits_nowhere, last_choice, leaves_node, left_within
-from .plans import say, starting_state, waits
+from .plans import keep_state, say, starting_state, waits
 from .saving import is_lost_with, is_ruined, saved_first, store_is_behind, to_leave, waited_seconds
 
 REFUSED_SECONDS = 120.0
@@ -26,7 +26,6 @@ RESTARTED_SECONDS = 2.0
 FORGOTTEN_SECONDS = 600.0
 """After a container has run for so long, the kubelet has forgotten how often it ended before."""
 SLOTS_NAMED = 8
-FITS_NOWHERE = " fits on no node"
 
 
 def old_pods(world: World) -> Plan | None:
@@ -41,13 +40,12 @@ def old_pods(world: World) -> Plan | None:
 
 def surplus_pods(world: World) -> Plan | None:
     """Two living pods of one slot, as a repeated creation could make them: the older number goes."""
-    status, living = world.job.status, world.current
+    living = world.current
     if len(world.living) == len(living) + len(world.spares):
         return None
     extra = [pod for pod in world.living if pod.slot in living and pod.uid != living[pod.slot].uid]
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why="its slot has a newer pod") for pod in extra)
-    reason = Reason.named(status.reason) if status.reason else Reason.CREATING_PODS
-    return say(world, status, status.state, reason, status.message, actions=actions, recheck_after=1.0)
+    return keep_state(world, actions=actions)
 
 
 def pods_elsewhere(world: World) -> Plan | None:
@@ -300,7 +298,7 @@ def what_it_waits_for(world: World, pod: Pod) -> tuple[Reason, str]:
         return Reason.POD_CONFIG_ERROR, f"pod {pod.name} can not be started: {held_up}"
     if pod.unschedulable:
         beside = f"; it keeps off {', '.join(avoided)}" if avoided else ""
-        return Reason.UNSCHEDULABLE, f"pod {pod.name}{FITS_NOWHERE}: {pod.unschedulable}{beside}"
+        return Reason.UNSCHEDULABLE, f"pod {pod.name} fits on no node: {pod.unschedulable}{beside}"
     if pod.waiting_reason == "CrashLoopBackOff" or pod.restarts > 1:
         return Reason.POD_FAILED, f"the agent in pod {pod.name} ends again and again: {pod.exit_message}"
     if unheard_seconds(world, pod) >= UNREACHABLE_SECONDS:

@@ -27,7 +27,7 @@ from ..status import (
 from .failing import PROVEN_SECONDS
 from .hanging import may_last, place_of, seconds_to_limit
 from .ladder import with_avoided
-from .plans import say, settled
+from .plans import keep_state, say, settled
 from .restore import known_attempts, sound_copies
 from .saving import STALE_SECONDS, ending
 from .slow_ranks import judged
@@ -209,7 +209,7 @@ def running(world: World) -> Plan | None:
     if not status.released:
         return None
     if world.reconnecting or may_last(world):
-        return say(world, status, status.state, Reason.named(status.reason), status.message, recheck_after=1.0)
+        return keep_state(world)
     if status.evidence_since is not None:  # what was kept is of a standstill that is over, and of no failure to come
         status = changed(status, evidence_number=status.evidence_number + 1)
     status = settled(world, status)

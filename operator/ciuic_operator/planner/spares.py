@@ -14,8 +14,8 @@ from ciuic_api.reasons import Reason
 from ..health import unusable
 from ..model import Action, CreatePod, DeletePod, GiveSlot, Plan, Pod, World
 from ..status import changed, held
-from .plans import say, starting_state
-from .pods import FITS_NOWHERE, SOMEBODY_ACTS, age_seconds, outdated, what_it_waits_for
+from .plans import Notice, say, starting_state
+from .pods import SOMEBODY_ACTS, age_seconds, outdated, what_it_waits_for
 
 AGAIN_SECONDS = 60.0
 """A spare that ended sooner after it was made is not followed by another at once."""
@@ -74,17 +74,24 @@ def kept(world: World, decided: Plan) -> Plan:
     return replace(decided, status=status, actions=(*decided.actions, *actions))
 
 
-def trouble(world: World, status: JobStatus) -> str:
-    """Why there is a spare too few, where somebody has to act. `status` is the one to be persisted."""
+def trouble(world: World, status: JobStatus) -> Notice:
+    """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in ENDING:
-        return ""
+        return Notice()
     if len(world.spares) < world.job.watching.spares and world.refused:
-        return f"a spare pod can not be created: {world.refused}"
-    found = next((f"of the spares, {words}" for pod in world.spares if (words := _trouble(world, pod))), "")
-    # The scheduler's words count nodes: each new number would be told again.
-    told, (who, fits_nowhere, _) = held(world.job.status, ConditionKind.SPARE_NOT_READY), found.partition(FITS_NOWHERE)
-    is_told = told is not None and fits_nowhere and told.message.startswith(who + fits_nowhere)
-    return told.message if told is not None and is_told else found
+        return Notice(f"a spare pod can not be created: {world.refused}")
+    pod = next((pod for pod in world.spares if _trouble(world, pod)), None)
+    if pod is None:
+        return Notice()
+    message = f"of the spares, {_trouble(world, pod)}"
+    if not pod.unschedulable:
+        return Notice(message)
+    # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
+    findings = (f"{pod.name}/{Reason.UNSCHEDULABLE}",)
+    reported = held(status, ConditionKind.SPARE_NOT_READY)
+    if reported is not None and reported.findings == findings:
+        message = reported.message
+    return Notice(message, findings=findings)
 
 
 def _trouble(world: World, pod: Pod) -> str:

@@ -1,10 +1,9 @@
 """What is wrong around a job and changes no decision about it: said in a condition and an event. Pure; part of every plan."""
 
 from dataclasses import replace
-from typing import NamedTuple
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.jobstatus import TERMINAL, Failure, JobStatus, State
+from ciuic_api.jobstatus import FINDINGS_KEPT, TERMINAL, Failure, JobStatus, State
 from ciuic_api.protocol import Remark
 from ciuic_api.reasons import Reason
 
@@ -15,7 +14,7 @@ from ..model import EmitEvent, Plan, World
 from ..silence import BACK_SECONDS, UNREACHABLE_SECONDS, apart, unheard_pods
 from ..status import held
 from . import spares
-from .plans import with_warning
+from .plans import Notice, with_warning
 from .slow_ranks import told
 
 GUARD_REMARKS = frozenset({"StepSkipped", "LearningRateLowered"})
@@ -24,29 +23,21 @@ RECENT_STEPS = 128
 """As long as the guards remember a bad step."""
 
 
-class Placed(NamedTuple):
-    """What is said, and of which slot and rank."""
-
-    message: str = ""
-    slot: int | None = None
-    rank: int | None = None
-
-
 def with_warnings(world: World, plan: Plan) -> Plan:
-    plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, _unknown_receivers(world))
-    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, _ignored(world))
-    plan = with_warning(world, plan, ConditionKind.LOG_RULE, *_log_rules(world))
-    plan = with_warning(world, plan, ConditionKind.RESOURCES_SHORT, *_shortages(world))
-    plan = with_warning(world, plan, ConditionKind.GPU_FAULT, *_gpus(world))
+    plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_unknown_receivers(world)))
+    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_ignored(world)))
+    plan = with_warning(world, plan, ConditionKind.LOG_RULE, _log_rules(world))
+    plan = with_warning(world, plan, ConditionKind.RESOURCES_SHORT, _shortages(world))
+    plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _gpus(world))
     plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.trouble(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.STEPS_SKIPPED, _remarks(world, GUARD_REMARKS, RECENT_STEPS))
-    plan = with_warning(world, plan, ConditionKind.PRECISION_UNAVAILABLE, _precision(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.SLOW_RANK, *_slow_rank(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.PODS_APART, *_apart(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.AGENTS_ELSEWHERE, _agents_elsewhere(world))
+    plan = with_warning(world, plan, ConditionKind.STEPS_SKIPPED, Notice(_remarks(world, GUARD_REMARKS, RECENT_STEPS)))
+    plan = with_warning(world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_precision(world, plan.status)))
+    plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _slow_rank(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.PODS_APART, _apart(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.AGENTS_ELSEWHERE, Notice(_agents_elsewhere(world)))
     if not (plan.status.released and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
         # An operator that has just started has to listen for as long as the one before, to know.
-        plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, *_unheard(world, plan))
+        plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _unheard(world, plan))
     return _with_evidence(world, plan)
 
 
@@ -85,8 +76,7 @@ def _ignored(world: World) -> str:
     job, status = world.job, world.job.status
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
         return ""
-    rules = tuple(rule.mistake for rule in job.watching.log_rules if rule.mistake)  # `_log_rules` says them
-    told = [message for _, message in job.problems if not message.startswith(rules)]
+    told = [message for _, message in job.problems]
     if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
         told.append(
             "podTemplate was changed while the job runs: new pods have it, the others not; suspend and resume the job"
@@ -94,33 +84,48 @@ def _ignored(world: World) -> str:
     return "; ".join(told[:4])
 
 
-def _log_rules(world: World) -> Placed:
-    """What is to be told and changes nothing."""
-    told = [f"{rule.mistake}; it is not followed" for rule in world.job.watching.log_rules if rule.mistake]
-    found = [one for one in (*said(world), *unsaid(world)) if not acts(world.job, one)]
-    message = "; ".join([*told, *(one.message for one in found)][:4])
-    return Placed(message, found[0].slot, found[0].rank) if found else Placed(message)
+def _log_rules(world: World) -> Notice:
+    """Report invalid log rules, and triggered rules whose action is only to notify."""
+    invalid = [rule for rule in world.job.watching.log_rules if rule.mistake]
+    triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
+    messages = {f"{rule.name}/invalid": f"{rule.mistake}; it is not followed" for rule in invalid}
+    messages |= {finding.key: finding.message for finding in triggered}
+    if triggered:
+        return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
+    return _combine_findings(messages)
 
 
-def _shortages(world: World) -> Placed:
+def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice:
+    """Join the first few messages, which are keyed by the identifier of their finding."""
+    keys = tuple(messages)[:FINDINGS_KEPT]
+    return Notice("; ".join(messages[key] for key in keys), slot, rank, keys)
+
+
+def _shortages(world: World) -> Notice:
     """Of the first pod that tells of one: how many others do changes by the second."""
     short = [(slot, report.shortages) for slot, report in world.reports.items() if report.shortages]
     if not short:
-        return Placed()
+        return Notice()
     slot, sentences = short[0]
     pod = world.current[slot]
     others = "; others are short, too" if len(short) > 1 else ""
-    return Placed(f"pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}{others}", slot)
+    return Notice(f"pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}{others}", slot)
 
 
-def _gpus(world: World) -> Placed:
-    """As long as pods have them, whether or not something is restarted for it."""
-    told = {
-        slot: f"{why} (pod {world.current[slot].name}, node {world.current[slot].node or 'none'})"
-        for slot, report in world.reports.items()
-        if report.gpu_faults and (why := broken(report) or degraded(report) or silent(report))
-    }
-    return Placed("; ".join([*told.values()][:4]), next(iter(told), None))
+def _gpus(world: World) -> Notice:
+    """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
+    messages: dict[str, str] = {}
+    slots: list[int] = []
+    for slot, report in world.reports.items():
+        if not report.gpu_faults:
+            continue
+        pod = world.current[slot]
+        for severity, describe in (("broken", broken), ("degraded", degraded), ("unresponsive", silent)):
+            if description := describe(report):
+                messages[f"{pod.name}/{severity}"] = f"{description} (pod {pod.name}, node {pod.node or 'none'})"
+                slots.append(slot)
+                break
+    return _combine_findings(messages, min(slots, default=None))
 
 
 def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
@@ -143,52 +148,52 @@ def _precision(world: World, status: JobStatus) -> str:
     return _remarks(world, PRECISION_REMARKS) or ("" if before is None or is_known else before.message)
 
 
-def _slow_rank(world: World, status: JobStatus) -> Placed:
+def _slow_rank(world: World, status: JobStatus) -> Notice:
     """With the figure of when it was told: each new one would be told again."""
     slow = status.slow_rank
     said = told(slow)
     if slow is None or not said:
-        return Placed()
+        return Notice()
     before = held(status, ConditionKind.SLOW_RANK)
     if before is not None and before.rank == slow.rank:
-        return Placed(before.message, before.slot, before.rank)
+        return Notice(before.message, before.slot, before.rank)
     slot = slow.rank // world.job.spec.ranks_per_node
     pod = world.current.get(slot)
     where = pod.place if pod is not None else f"slot {slot}"
     message = f"rank {slow.rank} ({where}) {said}; nothing is restarted for it: `kubectl deepseek avoid-node` keeps off its node"
-    return Placed(message, slot, slow.rank)
+    return Notice(message, slot, slow.rank)
 
 
-def _unheard(world: World, plan: Plan) -> Placed:
+def _unheard(world: World, plan: Plan) -> Notice:
     """Beside ranks that run. Those that are to start wait for it, which says so. Without numbers, which change by the second."""
     runs = plan.status.released and plan.status.state not in TERMINAL
     unheard = unheard_pods(world) if runs else []
     if not unheard:
-        return Placed()
+        return Notice()
     pod, others = unheard[0], " and others" if len(unheard) > 1 else ""
     message = (
         f"the operator has not heard the agent of pod {pod.name} (node {pod.node or 'none'}){others} for more than a minute:"
         " nothing is restarted for it, but nobody would see a hang of the job; look for what keeps the two apart, as a"
         " NetworkPolicy"
     )
-    return Placed(message, pod.slot)
+    return Notice(message, pod.slot)
 
 
-def _apart(world: World, status: JobStatus) -> Placed:
+def _apart(world: World, status: JobStatus) -> Notice:
     """Long before ranks that wait for each other count as hanging, which takes ten minutes at their first start."""
     if not status.released:
-        return Placed()
+        return Notice()
     before, found = held(status, ConditionKind.PODS_APART), apart(world, UNREACHABLE_SECONDS)
     if before is not None and (found is not None or world.silent):
-        return Placed(before.message, before.slot)  # of several pairs another one would be news each time
+        return Notice(before.message, before.slot)  # of several pairs another one would be news each time
     if found is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in found.slots):
-        return Placed()
+        return Notice()
     names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, found.slots))
     message = (
         f"pods {names} have not reached each other for more than a minute: ranks that do not move wait for that, and no"
         " copies of checkpoints are kept between the two; look for what keeps them apart, as a NetworkPolicy"
     )
-    return Placed(message, found.alone)
+    return Notice(message, found.alone)
 
 
 def _agents_elsewhere(world: World) -> str:

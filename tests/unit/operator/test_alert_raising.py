@@ -223,8 +223,9 @@ def test_after_a_restart_for_a_broken_gpu_the_wait_for_another_is_told_and_its_e
     def checked(persisted: JobStatus, *faults: GpuFault) -> World:
         return of(persisted, reports={0: quiet(0, 2), 1: quiet(1, 2, gpu_faults=faults)})
 
-    failure = Failure(reason="GpuFault", message="GPU 3 is broken", at="2026-11-30T11:59:59Z", attempt=1)
-    restarts = restarting(last_failure=failure, reason="GpuFault", message=failure.message)
+    failed = of(status(), reports={0: trains(0), 1: ended(1, 1, gpu_faults=(GpuFault(gpu=3, recovery=1),))})
+    assert ("Waiting", False) not in kinds(told(failed))
+    restarts = planner.plan(failed).status.model_copy(update={"conditions": ()})
     waiting = checked(restarts, GpuFault(gpu=3, recovery=1))
     assert kinds(told(waiting)) == [("Waiting", False), ("GpuFault", False)]
     assert ("Waiting", True) in kinds(told(checked(planner.plan(waiting).status)))
