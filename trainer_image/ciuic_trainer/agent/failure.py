@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, AgentFailure, FailureKind
 from ciuic_trainer.shared.container_memory import OomKill
+from ciuic_trainer.shared.messages import FATAL_ERROR_PREFIX
 
 LAST_LINES = 20
 """In which an error is looked for: one that was caught may stand before them."""
@@ -26,7 +27,7 @@ _ASIDE = re.compile(r"^Exception (ignored|in thread)\b")
 """What fails behind a rank's back, or because it ends: a traceback follows, up to the next line at the margin."""
 _CHAINED = re.compile(r"^(The above exception was|During handling of the above)")
 """Another traceback of the same follows."""
-_TRAINER = re.compile(r"^rank \d+: ")
+_TRAINER = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.split("{rank}"))))
 """How the trainer begins the one sentence that it ends with."""
 _RANK = re.compile(r"^\[rank\d+\]: ")
 """What torch puts before each line of a traceback."""

@@ -12,6 +12,8 @@ from ciuic_api.lineage import CheckpointId
 from ciuic_api.protocol import RestoreFailure, Rollback
 
 MAX_DATAGRAM_BYTES = 64 * 1024
+FATAL_ERROR_PREFIX = "rank {rank}: "
+"""Marks the line on stderr that holds the built-in trainer's fatal error, so that the agent can find it."""
 
 
 class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):

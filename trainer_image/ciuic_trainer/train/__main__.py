@@ -26,7 +26,7 @@ from ciuic_api.deepspeed_config import DeepSpeed
 from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_api.training import Training
 from ciuic_trainer.shared import chaos, collectives, progress, ptracers, rank_env
-from ciuic_trainer.shared.messages import RollbackAsked, Sender
+from ciuic_trainer.shared.messages import FATAL_ERROR_PREFIX, RollbackAsked, Sender
 from ciuic_trainer.shared.rank_env import RankEnv, RankEnvError
 
 from .errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
                 Sender(env.messages_socket).send(RollbackAsked(env.rank, error.asks))
                 raise
         except (TrainerError, RankEnvError) as error:
-            print(f"rank {environ.get('RANK', '?')}: {error}", file=sys.stderr, flush=True)
+            print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
             return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
 
 
