@@ -8,6 +8,7 @@ from ciuic_api.agent_config import AgentConfig
 from ciuic_api.job import JobSpec
 from ciuic_api.jobstatus import CheckpointRef, CheckpointSeen, JobStatus, LineageLink, State
 from ciuic_api.lineage import Attempt, CheckpointId
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import (
     AgentFailure,
     AgentState,
@@ -19,6 +20,7 @@ from ciuic_api.protocol import (
     RestoreFailure,
     RunState,
     StoreState,
+    Tier,
 )
 from ciuic_operator.model import Agent, Job, Pod, World
 
@@ -93,12 +95,12 @@ def quiet(slot: int, attempt: int, **fields: Any) -> Report:
 
 
 def trains(slot: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
-    ranks = (RankState(rank=slot, phase="step", step=step),)
+    ranks = (RankState(rank=slot, phase=Phase.STEP, step=step),)
     return report(slot, attempt, AgentState.RUNNING, **({"ranks": ranks} | fields))
 
 
 def ended(slot: int, exit_code: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:
-    ranks = (RankState(rank=slot, phase="exit", step=step, exit_code=exit_code),)
+    ranks = (RankState(rank=slot, phase=Phase.EXIT, step=step, exit_code=exit_code),)
     return report(slot, attempt, AgentState.EXITED, **({"ranks": ranks} | fields))
 
 
@@ -152,7 +154,7 @@ def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:
 
 
 def committed(step: int, attempt: int = 1) -> CheckpointSeen:
-    return CheckpointSeen(step=step, attempt=attempt, tier="s3", at="2026-11-30T11:59:00Z")
+    return CheckpointSeen(step=step, attempt=attempt, tier=Tier.S3, at="2026-11-30T11:59:00Z")
 
 
 def checkpoint(step: int, attempt: int = 1) -> CheckpointId:

@@ -10,6 +10,7 @@ import msgspec
 
 from ciuic_api import agent_config, names, protocol
 from ciuic_api.agent_config import AgentConfig
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import AgentFailure, AgentState, Directive, Preflight, RankState, Report
 
 PERIOD_SECONDS = 0.2
@@ -50,7 +51,7 @@ class PretendAgent:
     def report(self) -> Report:
         self.sequence += 1
         idle = self.state is AgentState.QUIESCED
-        rank = RankState(rank=self.slot, phase="step", step=self.step, exit_code=self.exit_code)
+        rank = RankState(rank=self.slot, phase=Phase.STEP, step=self.step, exit_code=self.exit_code)
         return Report(
             boot=f"boot-{id(self)}",
             sequence=self.sequence,

@@ -73,6 +73,7 @@ RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' 
 
 # The prepared data depend on these files only, so that other changes do not make them anew.
 FROM dependencies AS text
+COPY operator/ciuic_api/__init__.py operator/ciuic_api/phases.py /opt/ciuic/lib/ciuic_api/
 COPY trainer_image/ciuic_trainer/__init__.py /opt/ciuic/lib/ciuic_trainer/
 COPY trainer_image/ciuic_trainer/shared/__init__.py \
      trainer_image/ciuic_trainer/shared/progress.py \

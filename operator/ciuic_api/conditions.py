@@ -42,6 +42,14 @@ class ConditionKind(enum.StrEnum):
     AGENTS_ELSEWHERE = "AgentsElsewhere", "The pods look for another installation of the operator."
 
 
+class UploadHealth(enum.StrEnum):
+    """The reasons of the CheckpointStale condition."""
+
+    HEALTHY = "UploadsWork"
+    SLOW = "UploadsSlow"
+    FAILING = "UploadsFail"
+
+
 WARNINGS = (
     ConditionKind.AGENT_UNREACHABLE,
     ConditionKind.AGENTS_ELSEWHERE,

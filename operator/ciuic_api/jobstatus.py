@@ -4,7 +4,8 @@ import enum
 from typing import Annotated
 
 from .accounts import Account, Stages
-from .protocol import FailureKind
+from .phases import Phase
+from .protocol import FailureKind, Tier
 from .schema import Schema, Truncated
 from .watching import MAX_RESTARTS
 
@@ -43,7 +44,7 @@ class CheckpointRef(Schema):
 class CheckpointSeen(Schema):
     step: int
     attempt: int
-    tier: str
+    tier: Tier
     """memory or s3."""
     at: str
     """RFC 3339."""
@@ -136,7 +137,7 @@ class LedgerEntry(Schema):
     """When it happened, as far as an agent could say: RFC 3339, with milliseconds."""
     restored: CheckpointRef | None = None
     """What was restored; absent with a tier that is none: step 0."""
-    tier: str | None = None
+    tier: Tier | None = None
     """memory, peer (one pod's from its neighbour's), s3, or none; absent until ranks were let go again."""
     lost_steps: int | None = None
     """Steps that were completed and had to be done again; absent until ranks were let go again."""
@@ -223,7 +224,7 @@ class Budget(Schema):
 class Pace(Schema):
     """How long ranks stay in one place in a phase: 99 of 100 movements were quicker."""
 
-    phase: str
+    phase: Phase
     p99_milliseconds: int
 
 

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from .lineage import Attempt, CheckpointId, Skip
+from .phases import Phase
 
 PATH = "/v1/agent"
 HEADER_NAMESPACE = "X-Ciuic-Namespace"
@@ -42,14 +43,13 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """Base of everything on the wire."""
 
 
-LOADING = ("init", "data", "restore")
+LOADING = (Phase.INIT, Phase.DATA, Phase.RESTORE)
 """Phases of a rank that may not have its shard yet."""
 
 
 class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     rank: int
-    phase: str = "init"
-    """init | restore | compile | step | eval | checkpoint | data | profile | exit; script of one that does not tell"""
+    phase: Phase = Phase.INIT
     step: int = 0
     """Completed optimizer steps."""
     micro_step: int = 0
@@ -65,7 +65,7 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
 class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
     """How long the ranks of this pod have stayed in one place in a phase, by their own count."""
 
-    phase: str
+    phase: Phase
     count: int
     """Of the rank that did so most often."""
     p99_seconds: float
@@ -209,6 +209,14 @@ class Rollback(Message, frozen=True, kw_only=True, omit_defaults=True):
     to_step: int | None = None
     """The newest step that is not suspect; None: no checkpoint would help, the job is to stop."""
     skip: Skip | None = None
+
+
+class RemarkReason(enum.StrEnum):
+    """The warnings from ranks that the operator turns into conditions. Warnings with other reasons are only logged."""
+
+    STEP_SKIPPED = "StepSkipped"
+    LEARNING_RATE_LOWERED = "LearningRateLowered"
+    PRECISION_UNAVAILABLE = "PrecisionUnavailable"
 
 
 class Remark(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -372,9 +380,19 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """After the ranks ended or stopped: everything that was to be uploaded is committed, or cannot be."""
 
 
+class Tier(enum.StrEnum):
+    """The place that a checkpoint is restored from."""
+
+    MEMORY = "memory"
+    PEER = "peer"
+    S3 = "s3"
+    NONE = "none"
+    """There was no checkpoint to restore. This value only appears in the failure history."""
+
+
 class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
-    tier: Literal["memory", "peer", "s3"]
+    tier: Tier
     """Where this slot takes its shards from: its own memory, that of the next slot, or S3. The agent falls back to S3 when a
     copy in memory fails its checksum."""
 

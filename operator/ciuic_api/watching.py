@@ -6,6 +6,7 @@ from typing import Annotated, Any
 from pydantic import ConfigDict, Field
 
 from .log_rules import MOST, LogRule
+from .phases import Phase
 from .schema import Schema, bounded, cel, rules
 
 MAX_RESTARTS = 1000
@@ -71,7 +72,7 @@ class Deadlines(Schema):
     data: Annotated[int | None, _deadline("data")] = None
     """Reading samples, or waiting for them."""
 
-    def of(self, phase: str) -> int | None:
+    def of(self, phase: Phase) -> int | None:
         chosen: int | None = getattr(self, phase, None)
         return chosen
 

@@ -11,6 +11,7 @@ from rich.text import Text
 
 from ciuic_api.names import slot_label
 from ciuic_api.nextsteps import next_step
+from ciuic_api.protocol import Tier
 
 from .history import ettr
 from .snapshot import Checkpoint, Failure, Snapshot, Warned
@@ -116,7 +117,7 @@ def _facts(job: Snapshot, now: datetime) -> Table:
     checkpoints = []
     if job.last_committed:
         checkpoints.append(_checkpoint(job.last_committed, "S3", now))
-    if job.last_checkpoint and job.last_checkpoint.tier == "memory":
+    if job.last_checkpoint and job.last_checkpoint.tier == Tier.MEMORY:
         checkpoints.insert(0, _checkpoint(job.last_checkpoint, "memory", now))
     if checkpoints:
         table.add_row("checkpoints", _dotted(checkpoints))

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from ciuic_api.job import JobSpec
 from ciuic_api.jobstatus import Pace
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import Report
 from ciuic_api.watching import Deadlines
 
@@ -24,34 +25,34 @@ SAMPLES = 20
 """Stays of one rank in a phase from which on their 99th percentile says something."""
 GROWTH = 1.1
 """A pace is written down again when it has grown by this much: the status does not follow every tenth of a second."""
-DEFAULTS: Mapping[str, float] = {
-    "init": 600.0,
-    "compile": 1800.0,
-    "restore": 1800.0,
-    "step": 600.0,
-    "eval": 1800.0,
-    "checkpoint": 1800.0,
-    "data": 1800.0,
-    "exit": 600.0,
-    "profile": 1800.0,
+DEFAULTS: Mapping[Phase, float] = {
+    Phase.INIT: 600.0,
+    Phase.COMPILE: 1800.0,
+    Phase.RESTORE: 1800.0,
+    Phase.STEP: 600.0,
+    Phase.EVAL: 1800.0,
+    Phase.CHECKPOINT: 1800.0,
+    Phase.DATA: 1800.0,
+    Phase.EXIT: 600.0,
+    Phase.PROFILE: 1800.0,
 }
 
 
-def limit_seconds(phase: str, paces: Iterable[Pace], given: Deadlines, *, scripted: bool) -> float:
+def limit_seconds(phase: Phase, paces: Iterable[Pace], given: Deadlines, *, scripted: bool) -> float:
     chosen = given.of(phase)
     if chosen is not None:
         return float(chosen)
     for pace in paces:
         if pace.phase == phase:
-            least = SCRIPT_SECONDS if scripted else STORAGE_AWAY_SECONDS if phase == "data" else LEAST_SECONDS
+            least = SCRIPT_SECONDS if scripted else STORAGE_AWAY_SECONDS if phase == Phase.DATA else LEAST_SECONDS
             return max(least, FACTOR * pace.p99_milliseconds / 1000)
     return DEFAULTS.get(phase, max(DEFAULTS.values()))
 
 
 def learned(known: tuple[Pace, ...], reports: Iterable[Report]) -> tuple[Pace, ...]:
     """The slowest slot counts, and the slowest that was ever seen: a limit only grows while the job stays the same."""
-    counts: dict[str, int] = {}
-    slowest: dict[str, float] = {}
+    counts: dict[Phase, int] = {}
+    slowest: dict[Phase, float] = {}
     for report in reports:
         for told in report.phase_times:
             counts[told.phase] = max(counts.get(told.phase, 0), told.count)

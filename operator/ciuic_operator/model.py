@@ -13,6 +13,7 @@ from typing import Any
 from ciuic_api.job import JobSpec
 from ciuic_api.jobstatus import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.names import SPARE
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import TERMINATED_EXIT_CODE, Directive, Report
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Judgement, Watchdog, WatchdogMode
@@ -286,7 +287,7 @@ class World:
         status = self.job.status
         return max(reached(status), self.completed or 0) if status.account is not None else status.highest_step
 
-    def limit_seconds(self, phase: str) -> float:
+    def limit_seconds(self, phase: Phase) -> float:
         """How long a rank may stand still in it."""
         job = self.job
         return limit_seconds(phase, job.status.paces, job.watching.deadlines, scripted=job.spec.training is None)

@@ -32,6 +32,7 @@ from ciuic_api.protocol import (
     Rollback,
     RunState,
     Stack,
+    Tier,
     UploadState,
 )
 from ciuic_trainer.agent import supervisor
@@ -316,7 +317,7 @@ class Actor:
         wanted = directive.restore.checkpoint
         if wanted in self.memory:
             self.restored = wanted
-        elif directive.restore.tier == "peer" and wanted not in self.cluster.store.manifests:
+        elif directive.restore.tier == Tier.PEER and wanted not in self.cluster.store.manifests:
             keeper = self.cluster.beside(self, 1)  # waited for, like a store that is away
             if keeper is not None and wanted in keeper.kept:
                 self.memory.add(wanted)

@@ -19,7 +19,7 @@ from ciuic_operator.health import Fault
 from ciuic_operator.model import Plan, Pod, World
 from ciuic_operator.planner import failing, hanging, losing, restore, starting, suspending
 from ciuic_operator.planner.directives import directives
-from ciuic_operator.planner.restore import Choice
+from ciuic_operator.planner.restore import Choice, Verdict
 from ciuic_operator.silence import Lost
 from ciuic_trainer.agent import supervisor
 from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, Local
@@ -46,17 +46,17 @@ def dead_branches_count(patch: Patch) -> None:
 def instead_of_waiting(patch: Patch, choice: Choice) -> None:
     def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
         chosen = sound(status, reports, nodes, True)
-        return choice if chosen.verdict == "wait" else chosen
+        return choice if chosen.verdict == Verdict.WAIT else chosen
 
     choosing(patch, broken)
 
 
 def a_store_that_is_away_means_step_0(patch: Patch) -> None:
-    instead_of_waiting(patch, Choice(verdict="start", reason=Reason.NO_CHECKPOINT_YET, message=""))
+    instead_of_waiting(patch, Choice(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=""))
 
 
 def a_store_that_is_away_ends_the_job(patch: Patch) -> None:
-    instead_of_waiting(patch, Choice(verdict="fail", reason=Reason.CHECKPOINTS_LOST, message=""))
+    instead_of_waiting(patch, Choice(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=""))
 
 
 def a_store_that_is_away_is_taken_for_empty(patch: Patch) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ciuic_api.jobstatus import LEDGER_MAX, TERMINAL, CheckpointRef, JobStatus, State
 from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import Directive, RunState, StoreState
+from ciuic_api.protocol import Directive, RunState, StoreState, Tier
 from ciuic_api.reasons import Reason
 from ciuic_operator.model import EmitEvent, Plan, World
 
@@ -196,10 +196,10 @@ class Truth:
             restore, actor = directive.restore, cluster.actors.get(uid)
             if restore is None or restore.checkpoint != chosen:
                 raise Violation(f"{uid} is told another checkpoint than {chosen}: {restore}")
-            if restore.tier == "s3" and run.store is not StoreState.OK:
+            if restore.tier == Tier.S3 and run.store is not StoreState.OK:
                 raise Violation(f"{uid} is let go to a store that is away")
-            in_memory = restore.tier == "memory" and (actor is None or chosen in actor.memory)
-            if restore.tier == "peer" and actor is not None:
+            in_memory = restore.tier == Tier.MEMORY and (actor is None or chosen in actor.memory)
+            if restore.tier == Tier.PEER and actor is not None:
                 slot = (directive.slot + 1) % cluster.spec.nodes  # a spare may not have heard yet which one it is
                 in_memory = any(chosen in other.kept for other in cluster.actors.values() if other.slot == slot)
             if not in_memory and chosen not in cluster.store.manifests:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ciuic_api.accounts import STAGES, Account, Stages
 from ciuic_api.jobstatus import TERMINAL, JobStatus, LedgerEntry, State
 from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import LOADING, AgentState
+from ciuic_api.protocol import LOADING, AgentState, Tier
 from ciuic_api.reasons import Reason
 
 from .. import account as accounts
@@ -80,13 +80,13 @@ def _with_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatu
     return changed(after, ledger=(*after.ledger[:-1], entry))
 
 
-def _tier(world: World, after: JobStatus) -> str:
+def _tier(world: World, after: JobStatus) -> Tier:
     if after.restored is None:
-        return "none"
+        return Tier.NONE
     checkpoint = CheckpointId(after.restored.step, after.restored.attempt)
     nodes = world.job.spec.nodes
     tiers = {tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
-    return next(farthest for farthest in ("s3", "peer", "memory") if farthest in tiers)
+    return next(farthest for farthest in (Tier.S3, Tier.PEER, Tier.MEMORY) if farthest in tiers)
 
 
 def _stages_over(world: World, after: JobStatus) -> int:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from ciuic_api.jobstatus import LEDGER_KEPT, JobStatus, LedgerEntry
+from ciuic_api.protocol import Tier
 from ciuic_api.reasons import Reason
 
 ROLLBACKS_ALLOWED = 2
@@ -36,7 +37,7 @@ def _find_last_setback(history: Sequence[LedgerEntry]) -> tuple[int, ...]:
     setback: tuple[int, ...] = ()
     previous_index = previous_step = 0
     for index, entry in enumerate(history):
-        if entry.restored is None and entry.tier != "none":
+        if entry.restored is None and entry.tier != Tier.NONE:
             continue  # The ranks were not started again after this failure.
         step = entry.restored.step if entry.restored is not None else 0
         if not entry.counted and step < previous_step:

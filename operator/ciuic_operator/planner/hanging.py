@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import JobStatus
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import AgentState, Evidence, Stack
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Judgement
@@ -34,7 +35,7 @@ class Standstill:
     """Of the rank that is the least past its limit."""
 
     rank: int
-    phase: str
+    phase: Phase
     seconds: float
     limit_seconds: float
 
@@ -205,7 +206,7 @@ def _storage_is_away(world: World, stacks: list[Stack], verdict: culprit.Culprit
     if len({rank // spec.ranks_per_node for rank in culprit.wait_for_storage(stacks)}) >= min(2, spec.nodes):
         return True
     ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)
-    return verdict is None and all(rank.phase == "data" for rank in ranks)
+    return verdict is None and all(rank.phase == Phase.DATA for rank in ranks)
 
 
 def _driver_fault(world: World, said: str, verdict: culprit.Culprit | None) -> Fault | None:

@@ -5,6 +5,7 @@ A pod that is asked to end asks its ranks to stop. They agree on it with all oth
 a last checkpoint, which is uploaded. Who kills the others at once instead goes back to the checkpoint before.
 """
 
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import STOPPED_EXIT_CODE, AgentState
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Judgement
@@ -15,7 +16,7 @@ from ..model import RECONNECT_SECONDS, DeletePod, Plan, World
 from .plans import say
 from .saving import in_memory_alone
 
-TOO_EARLY = ("init", "restore")
+TOO_EARLY = (Phase.INIT, Phase.RESTORE)
 """Phases of ranks that have nothing to save yet."""
 
 
@@ -45,7 +46,7 @@ def _starts(world: World) -> bool:
     return (
         world.reconnecting
         or any(report.state in (AgentState.QUIESCED, AgentState.RESTORING) for report in reports)
-        or any(rank.phase in (*TOO_EARLY, "compile") for report in reports for rank in report.ranks)
+        or any(rank.phase in (*TOO_EARLY, Phase.COMPILE) for report in reports for rank in report.ranks)
     )
 
 

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 from datetime import datetime
 
-from ciuic_api.conditions import ConditionKind
+from ciuic_api.conditions import ConditionKind, UploadHealth
 from ciuic_api.jobstatus import TERMINAL, CheckpointSeen, Condition, Failure, JobStatus, State
 from ciuic_api.lineage import CheckpointId, counts, on_lineage
-from ciuic_api.protocol import AgentState, Report
+from ciuic_api.protocol import AgentState, Report, Tier
 from ciuic_api.reasons import Reason
 
 from ..account import milliseconds_since
@@ -64,7 +64,7 @@ def observed(world: World) -> JobStatus:
     return with_condition(status, ConditionKind.PODS_READY, everybody, reason, "every agent is connected", world.now)
 
 
-def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tuple[str, str]:
+def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tuple[UploadHealth, str]:
     """Reason and message of the condition CheckpointStale."""
     uploads = [report.upload for report in reports]
     failing = {slot: one.upload for slot, one in world.reports.items() if one.upload.failing_seconds > STALE_SECONDS}
@@ -76,7 +76,7 @@ def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tupl
             else f" for {len(failing)} of {len(uploads)} pods ({world.current[slot].place})"
         )
         return (
-            "UploadsFail",
+            UploadHealth.FAILING,
             f"S3 has failed{where} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}",
         )
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
@@ -84,22 +84,22 @@ def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tupl
     # Each checkpoint that comes at last says nothing yet: it is over when S3 is less than a minute behind, or has the newest.
     metrics = world.reports[0].metrics if 0 in world.reports else None
     pace = (metrics.steps_per_second if metrics is not None else None) or 0.0
-    slow = behind >= STALE_SECONDS * pace and any(one.reason == "UploadsSlow" for one in status.conditions)
+    slow = behind >= STALE_SECONDS * pace and any(one.reason == UploadHealth.SLOW for one in status.conditions)
     if checkpoint is None or behind < (1 if slow else 2) * checkpoint.every.steps:
-        return "UploadsWork", ""
+        return UploadHealth.HEALTHY, ""
     waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
     if waiting > STALE_SECONDS or slow:
         message = f"the newest checkpoint in S3 is {behind} steps old, and nothing has come there for {int(waiting)} s"
-        return "UploadsSlow", message
-    return "UploadsWork", ""
+        return UploadHealth.SLOW, message
+    return UploadHealth.HEALTHY, ""
 
 
-def _with_uploads(status: JobStatus, reason: str, message: str, now: datetime) -> JobStatus:
+def _with_uploads(status: JobStatus, reason: UploadHealth, message: str, now: datetime) -> JobStatus:
     """Update the CheckpointStale condition. If slow uploads start to fail, it gets the new reason and message."""
     stale = held(status, ConditionKind.CHECKPOINT_STALE)
-    if stale is not None and stale.reason == "UploadsSlow" and reason == "UploadsFail":
+    if stale is not None and stale.reason == UploadHealth.SLOW and reason == UploadHealth.FAILING:
         return set_condition(status, ConditionKind.CHECKPOINT_STALE, True, reason, message, now)
-    return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != "UploadsWork", reason, message, now)
+    return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != UploadHealth.HEALTHY, reason, message, now)
 
 
 def _with_metrics(status: JobStatus, first: Report, total: int | None) -> JobStatus:
@@ -150,7 +150,7 @@ def _with_checkpoints(world: World, status: JobStatus, reports: dict[int, Report
     known = status.last_committed
     given_up = known is not None and not counts(CheckpointId(known.step, known.attempt), tip, attempts)
     if best is not None and (known is None or best.step > known.step or given_up):
-        status = changed(status, last_committed=_seen(best, "s3", world))
+        status = changed(status, last_committed=_seen(best, Tier.S3, world))
     nodes = world.job.spec.nodes
     if len(reports) == nodes or (len(world.current) < nodes and not world.reconnecting):
         held = next(iter(on_lineage(sound_copies(status, reports, nodes), tip, attempts)), None)
@@ -163,7 +163,7 @@ def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> Check
     committed, known = status.last_committed, status.last_checkpoint
     if held is None or (committed is not None and committed.step >= held.step):
         return committed
-    seen = _seen(held, "memory", world)
+    seen = _seen(held, Tier.MEMORY, world)
     return known if known is not None and known.model_copy(update={"at": seen.at}) == seen else seen
 
 
@@ -199,7 +199,7 @@ def _place_in(reports: Mapping[int, Report], of: Failure | Condition, attempt: i
     return place_of(kept, of.slot)
 
 
-def _seen(checkpoint: CheckpointId, tier: str, world: World) -> CheckpointSeen:
+def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> CheckpointSeen:
     return CheckpointSeen(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
 
 

@@ -5,24 +5,27 @@ of one identity. After the model's numbers went wrong, the newest that is not su
 Never silently step 0: when something was committed and nothing can be had, the job fails.
 """
 
+import enum
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 from ciuic_api.jobstatus import CheckpointSeen, JobStatus, SkippedSamples
 from ciuic_api.lineage import Attempt, CheckpointId, Skip, counts, fork_steps, on_lineage
-from ciuic_api.protocol import Report, RunState, StoreState
+from ciuic_api.protocol import Report, RunState, StoreState, Tier
 from ciuic_api.reasons import Reason
 
-Tier = Literal["memory", "peer", "s3"]
+
+class Verdict(enum.StrEnum):
+    START = enum.auto()
+    WAIT = enum.auto()
+    FAIL = enum.auto()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Choice:
     """Exactly one of three: start (from `checkpoint`, or at 0 when it is None), wait, or give up."""
 
-    verdict: str
-    """start | wait | fail"""
+    verdict: Verdict
     reason: Reason
     message: str
     checkpoint: CheckpointId | None = None
@@ -50,9 +53,9 @@ def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nod
     have been, the slot would give it up.
     """
     if slot in reports and checkpoint in reports[slot].held:
-        return "memory"
+        return Tier.MEMORY
     keeper = reports.get((slot + 1) % nodes)
-    return "peer" if keeper is None or checkpoint in keeper.kept else "s3"
+    return Tier.PEER if keeper is None or checkpoint in keeper.kept else Tier.S3
 
 
 def quarantined(status: JobStatus) -> set[CheckpointId]:
@@ -104,7 +107,7 @@ def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store:
             return _start(newest, _where(newest, reports, nodes), refused=())
         why = run.message if run is not None and run.message else "slot 0 has not reached it yet"
         reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        return Choice(verdict="wait", reason=reason, message=f"the checkpoint store is needed to go on: {why}")
+        return Choice(verdict=Verdict.WAIT, reason=reason, message=f"the checkpoint store is needed to go on: {why}")
     newest = newest or next(reversed(mine), None)
     refused = run.refused if run is not None else ()
     if newest is not None:
@@ -123,15 +126,15 @@ def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store:
             f"{what}, but none can be restored ({details}); bring them back and apply the job again,"
             " or choose another checkpoint.run to start at step 0"
         )
-        return Choice(verdict="fail", reason=Reason.CHECKPOINTS_LOST, message=message)
+        return Choice(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
     if not has_store:
         again = " again" if status.parent is not None else ""
         message = f"the command is started{again}; what it goes on from is its own affair"
-        return Choice(verdict="start", reason=Reason.SCRIPT_STARTED, message=message)
+        return Choice(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
     if status.parent is not None:
         message = "no checkpoint had got to S3 yet, and memory has none: the job starts at step 0 again"
-        return Choice(verdict="start", reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return Choice(verdict="start", reason=Reason.FIRST_START, message="the run is new: ranks start at step 0")
+        return Choice(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
+    return Choice(verdict=Verdict.START, reason=Reason.FIRST_START, message="the run is new: ranks start at step 0")
 
 
 def _counts(committed: CheckpointSeen, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
@@ -167,11 +170,11 @@ def _why_none(status: JobStatus, run: RunState | None) -> str:
 def _where(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> str:
     """In words; S3 has all shards, and each slot takes those that it has not nearer."""
     tiers = {slot: tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
-    if "s3" in tiers.values():
+    if Tier.S3 in tiers.values():
         return "S3"
-    beside = [str(slot) for slot, one in tiers.items() if one == "peer"]
+    beside = [str(slot) for slot, one in tiers.items() if one == Tier.PEER]
     if not beside:
-        return "memory"
+        return Tier.MEMORY
     slots = f"slot {beside[0]}" if len(beside) == 1 else f"slots {', '.join(beside[:8])}"
     return f"memory, that of {slots} from the neighbour's"
 
@@ -182,4 +185,4 @@ def _start(checkpoint: CheckpointId, where: str, refused: tuple[str, ...], remar
         message += f"; passed over: {'; '.join(refused)}"
     elif remark:
         message += f"; {remark}"
-    return Choice(verdict="start", reason=Reason.RESTORING, message=message, checkpoint=checkpoint)
+    return Choice(verdict=Verdict.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import JobStatus, State
 from ciuic_api.lineage import CheckpointId, on_lineage
+from ciuic_api.protocol import Tier
 from ciuic_api.reasons import Reason
 
 from ..gpu_faults import broken
@@ -28,7 +29,7 @@ STALE_SECONDS = 60.0
 def in_memory_alone(world: World) -> CheckpointId | None:
     """The newest checkpoint of the lineage, where S3 has none as new."""
     job, newest = world.job, world.job.status.last_checkpoint
-    if newest is None or newest.tier != "memory" or not job.has_store or job.status.rollback is not None:
+    if newest is None or newest.tier != Tier.MEMORY or not job.has_store or job.status.rollback is not None:
         return None
     return CheckpointId(newest.step, newest.attempt)
 

@@ -12,7 +12,7 @@ from ..status import changed, with_link
 from .checking import unfit
 from .directives import lacks_takeover_annotation, takeable
 from .plans import fail, say, starting_state, waits
-from .restore import as_skipped, choose, known_attempts
+from .restore import Verdict, as_skipped, choose, known_attempts
 
 SOON_SECONDS = 1
 """Never 0, which would take the pod out of the API server while its processes still hold their devices: a pod made for
@@ -159,9 +159,9 @@ def release(world: World) -> Plan | None:
         message = "slot 0 writes down that the run is this job's"
         return say(world, status, starting_state(status), Reason.CHOOSING_RESTORE, message, recheck_after=1.0)
     choice = choose(status, dict(reports), job.spec.nodes, job.has_store)
-    if choice.verdict == "fail":
+    if choice.verdict == Verdict.FAIL:
         return fail(world, status, choice.reason, choice.message)
-    if choice.verdict == "wait":
+    if choice.verdict == Verdict.WAIT:
         return waits(world, choice.reason, choice.message)
     restored = (
         CheckpointRef(step=choice.checkpoint.step, attempt=choice.checkpoint.attempt) if choice.checkpoint else None

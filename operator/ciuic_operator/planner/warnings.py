@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.jobstatus import FINDINGS_KEPT, TERMINAL, Failure, JobStatus, State
-from ciuic_api.protocol import Remark
+from ciuic_api.protocol import Remark, RemarkReason
 from ciuic_api.reasons import Reason
 
 from ..gpu_faults import broken, degraded, silent
@@ -17,8 +17,8 @@ from . import spares
 from .plans import Notice, with_warning
 from .slow_ranks import told
 
-GUARD_REMARKS = frozenset({"StepSkipped", "LearningRateLowered"})
-PRECISION_REMARKS = frozenset({"PrecisionUnavailable"})
+GUARD_REMARKS = frozenset({RemarkReason.STEP_SKIPPED, RemarkReason.LEARNING_RATE_LOWERED})
+PRECISION_REMARKS = frozenset({RemarkReason.PRECISION_UNAVAILABLE})
 RECENT_STEPS = 128
 """As long as the guards remember a bad step."""
 

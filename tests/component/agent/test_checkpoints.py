@@ -13,7 +13,7 @@ from ciuic_api.jobstatus import CheckpointRef, JobStatus, LineageLink
 from ciuic_api.lineage import Attempt, CheckpointId
 from ciuic_api.names import SPARE
 from ciuic_api.protocol import AgentState, Report, RunState, StoreState
-from ciuic_operator.planner.restore import Choice, choose
+from ciuic_operator.planner.restore import Choice, Verdict, choose
 from waiting import eventually
 
 from .agents import AgentProcess, attempt_link, go, quiet, rank_command
@@ -129,7 +129,7 @@ async def test_two_crashes_around_one_step(hub: Hub, new_agent: NewAgent, tmp_pa
     """Step 16 of attempt 2 in one memory, step 16 of attempt 3 in the other: together they are no checkpoint."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.pods()
-    assert (await job.quiet(2)).verdict == "start"
+    assert (await job.quiet(2)).verdict == Verdict.START
     await job.go(2, None)
     await job.steps(15, 15)
     await job.steps(16, 15)
@@ -192,7 +192,7 @@ async def test_a_crash_between_the_shards_and_the_manifest(
     """Shards without a manifest are nothing: the checkpoint before them is used, from S3, as all memory is gone too."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.pods()
-    assert (await job.quiet(1)).verdict == "start"
+    assert (await job.quiet(1)).verdict == Verdict.START
     await job.go(1, None)
     job.until(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())

@@ -11,7 +11,7 @@ import pytest
 from builders import agent_config
 from ciuic_api.lineage import Attempt, CheckpointId
 from ciuic_api.protocol import Directive, Listener, Neighbour, Report
-from ciuic_operator.planner.restore import tier
+from ciuic_operator.planner.restore import Verdict, tier
 from ciuic_trainer.agent import neighbours_identity
 from ciuic_trainer.agent.launch import Launch
 from ciuic_trainer.agent.neighbours import Neighbours as Listening
@@ -62,7 +62,7 @@ async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has
     job = Neighbours(hub, new_agent, tmp_path, s3, settings=settings)
     job.pods()
     await job.here()
-    assert (await job.quiet(1)).verdict == "start"
+    assert (await job.quiet(1)).verdict == Verdict.START
     await job.go(1, None)
     job.until(4, 4)
     await eventually("step 4 is committed", lambda: "manifests/4.a1.json" in s3.objects())

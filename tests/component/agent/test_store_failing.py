@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_operator.planner.restore import Verdict
 from overloaded_s3 import overloaded
 from waiting import eventually
 
@@ -32,7 +33,7 @@ async def test_training_goes_on_without_a_store(
 ) -> None:
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
     job.pods()
-    assert (await job.quiet(1)).verdict == "start"
+    assert (await job.quiet(1)).verdict == Verdict.START
     await job.go(1, None)
     job.until(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())

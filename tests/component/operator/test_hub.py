@@ -12,6 +12,7 @@ import pytest
 
 from ciuic_api import protocol
 from ciuic_api.lineage import CheckpointId
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import AgentState, Directive, LogSeen, Metrics, RankState, Report
 from ciuic_operator import certificates, hub
 from ciuic_operator.gate import Claim, Peer, Refused
@@ -160,14 +161,14 @@ async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
 
     await socket.send_bytes(protocol.encode(REPORT))
     await eventually("the first report wakes", lambda: len(harness.changes) == 2)
-    running = replace_report(sequence=2, state=AgentState.RUNNING, ranks=(RankState(rank=0, phase="init"),))
+    running = replace_report(sequence=2, state=AgentState.RUNNING, ranks=(RankState(rank=0, phase=Phase.INIT),))
     assert await wakes(running) == 1
     stepping = {"state": AgentState.RUNNING, "metrics": Metrics(step=1)}
-    rank = RankState(rank=0, phase="step", step=1)
+    rank = RankState(rank=0, phase=Phase.STEP, step=1)
     assert await wakes(replace_report(sequence=3, ranks=(rank,), **stepping)) == 1, "the first completed step"
-    rank = RankState(rank=0, phase="checkpoint", step=2, unmoved_seconds=3.0)
+    rank = RankState(rank=0, phase=Phase.CHECKPOINT, step=2, unmoved_seconds=3.0)
     assert await wakes(replace_report(sequence=4, ranks=(rank,), **stepping | {"metrics": Metrics(step=2)})) == 0
-    rank = RankState(rank=0, phase="exit", step=2, exit_code=-9)
+    rank = RankState(rank=0, phase=Phase.EXIT, step=2, exit_code=-9)
     assert await wakes(replace_report(sequence=5, ranks=(rank,), **stepping)) == 1, "an exit code"
     held = (CheckpointId(2, 1),)
     assert await wakes(replace_report(sequence=6, ranks=(rank,), held=held, **stepping)) == 1, "a held checkpoint"

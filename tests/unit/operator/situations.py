@@ -35,7 +35,8 @@ from builders import (
     world,
 )
 from ciuic_api.jobstatus import Failure, LedgerEntry, Quarantined, RestartCounts
-from ciuic_api.protocol import FailureKind, LogSeen, NeighbourSeen, Report
+from ciuic_api.phases import Phase
+from ciuic_api.protocol import FailureKind, LogSeen, NeighbourSeen, Report, Tier
 from ciuic_api.reasons import Reason
 from ciuic_operator.log_rules import followed
 from ciuic_operator.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
@@ -52,17 +53,17 @@ class Row:
 
 
 def unmoved(slot: int) -> RankState:
-    return RankState(rank=slot, phase="step", step=17, unmoved_seconds=700.0)
+    return RankState(rank=slot, phase=Phase.STEP, step=17, unmoved_seconds=700.0)
 
 
 def never_out(slot: int, seconds: float = 700.0) -> Report:
     """Of a rank that has made its last step and does not end."""
-    return trains(slot, ranks=(RankState(rank=slot, phase="exit", step=100, unmoved_seconds=seconds),))
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, unmoved_seconds=seconds),))
 
 
 def stopped(slot: int, seconds_ago: float) -> Report:
     """Of a rank that ended because it was asked to."""
-    rank = RankState(rank=slot, phase="exit", step=17, exit_code=75, unmoved_seconds=seconds_ago)
+    rank = RankState(rank=slot, phase=Phase.EXIT, step=17, exit_code=75, unmoved_seconds=seconds_ago)
     return report(slot, 1, AgentState.EXITED, ranks=(rank,))
 
 
@@ -224,7 +225,7 @@ LOST_PEER = report(
     0,
     1,
     AgentState.EXITED,
-    ranks=tuple(RankState(rank=rank, phase="exit", step=17, exit_code=1) for rank in (0, 1)),
+    ranks=tuple(RankState(rank=rank, phase=Phase.EXIT, step=17, exit_code=1) for rank in (0, 1)),
     failure=AgentFailure(
         reason="RankExited",
         message="",
@@ -297,4 +298,4 @@ FROM_90 = status(
 )
 MANIFESTS = (checkpoint(100), checkpoint(90))
 DAMAGED = RestoreFailure(checkpoint=checkpoint(100), why="fails its checksum")
-MEMORY_20 = committed(20).model_copy(update={"tier": "memory"})
+MEMORY_20 = committed(20).model_copy(update={"tier": Tier.MEMORY})

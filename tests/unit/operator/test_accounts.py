@@ -27,7 +27,8 @@ from builders import (
 )
 from ciuic_api.accounts import Account, Mark, Stages
 from ciuic_api.jobstatus import LedgerEntry, LineageLink
-from ciuic_api.protocol import RankState, Report
+from ciuic_api.phases import Phase
+from ciuic_api.protocol import RankState, Report, Tier
 from ciuic_operator import account as accounts
 from ciuic_operator import planner
 from ciuic_operator.account import CELL, HOUR, ettr, ettr_last_hour, opened, rolled_back, stepped
@@ -113,10 +114,10 @@ def test_a_crash_and_a_restore_from_memory() -> None:
     assert one.status.ettr == "0.571"  # 60 of 105 s: steps 8 and 9 took 20
     plan = one.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
     assert not plan.urgent
-    loading = [trains(slot, 2, ranks=(RankState(rank=slot, phase="init"),)) for slot in (0, 1)]
+    loading = [trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.INIT),)) for slot in (0, 1)]
     assert one.at(108, *loading).urgent, "a stage that ended is written at once"
-    one.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase="data"),)) for slot in (0, 1)))
-    one.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase="compile"),)) for slot in (0, 1)))
+    one.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
+    one.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
     assert one.status.state is State.RESTARTING and not one.entry().recovered
     one.trains(115, 8, attempt=2)
     stages = Stages(detect=2000, decide=0, kill=2000, pods=0, restore=3000, start=5000, first_step=2000)
@@ -150,7 +151,7 @@ def test_the_first_step_of_all_ranks_is_written_at_once() -> None:
 def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
     one = trained()
     one.fails(100, 9)
-    one.is_let_go(110, 2, 3, tier="s3")
+    one.is_let_go(110, 2, 3, tier=Tier.S3)
     assert (one.entry().lost_steps, one.entry().tier, one.status.lost_steps) == (6, "s3", 6)
     assert one.status.ettr == "0.181"  # steps 2 and 3: 20 of 110 s
     one.trains(120, 4, attempt=2)
@@ -257,10 +258,10 @@ def test_a_hang_is_dated_back_to_the_last_movement() -> None:
     one.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
         one.trains(10 * step, step)
-    still = [trains(s, ranks=(RankState(rank=s, phase="step", step=9, unmoved_seconds=2000.0),)) for s in (0, 1)]
+    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, unmoved_seconds=2000.0),)) for s in (0, 1)]
     one.at(2090, *still)
     assert one.status.evidence_since is not None and one.status.attempt == 1
-    still = [trains(s, ranks=(RankState(rank=s, phase="step", step=9, unmoved_seconds=2011.0),)) for s in (0, 1)]
+    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, unmoved_seconds=2011.0),)) for s in (0, 1)]
     one.at(2101, *still)
     assert one.status.attempt == 2 and one.entry().stages == Stages(detect=2_000_000, decide=11_000)
     one.is_let_go(2102, 2, 9)
@@ -384,7 +385,7 @@ def test_pods_that_are_made_anew_are_a_stage() -> None:
 def test_a_job_that_had_nothing_left_to_train_has_no_share() -> None:
     """Applied again when it was done: it restores the last step and ends."""
     one = Job(status(State.PENDING, 2, released=False, parent=1, lineage=(LineageLink(attempt=1),)))
-    one.is_let_go(0, 2, 100, tier="s3")
+    one.is_let_go(0, 2, 100, tier=Tier.S3)
     assert one.status.restored is not None and one.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))
     done = [ended(0, 0, 2, 100, uploads_done=True, run=run), ended(1, 0, 2, 100, uploads_done=True)]

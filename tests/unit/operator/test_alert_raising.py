@@ -33,6 +33,7 @@ from ciuic_api.accounts import Account, Mark
 from ciuic_api.jobstatus import Condition, Failure, LedgerEntry, RestartCounts, SlowRank
 from ciuic_api.names import SPARE
 from ciuic_api.nextsteps import STEPS
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import (
     AgentState,
     Evidence,
@@ -328,7 +329,7 @@ def test_a_spare_has_time_for_an_autoscaler() -> None:
 
 
 def hung(seconds: float = 700) -> dict[int, Report]:
-    stands = [RankState(rank=slot, phase="step", step=17, unmoved_seconds=seconds) for slot in (0, 1)]
+    stands = [RankState(rank=slot, phase=Phase.STEP, step=17, unmoved_seconds=seconds) for slot in (0, 1)]
     return {rank.rank: report(rank.rank, 1, AgentState.RUNNING, ranks=(rank,)) for rank in stands}
 
 

@@ -23,6 +23,7 @@ from builders import (
     world,
 )
 from ciuic_api.jobstatus import AvoidedNode, ExclusionReason, Pace
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import Evidence, GpuFault, RankState, Report
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Watchdog
@@ -34,13 +35,13 @@ from ciuic_operator.status import timestamp
 
 UNCONTAINED = GpuFault(gpu=3, xid=95)
 ILLEGAL_ACCESS = GpuFault(gpu=3, xid=31)
-QUICK = status(paces=(Pace(phase="step", p99_milliseconds=500),), paces_of=pace_key(job().spec))
+QUICK = status(paces=(Pace(phase=Phase.STEP, p99_milliseconds=500),), paces_of=pace_key(job().spec))
 """Of a job that never stood still for long: 30 s are its limit."""
 FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
 
 
 def beside(fault: GpuFault, unmoved_seconds: float) -> Report:
-    ranks = (RankState(rank=1, phase="step", step=17, unmoved_seconds=unmoved_seconds),)
+    ranks = (RankState(rank=1, phase=Phase.STEP, step=17, unmoved_seconds=unmoved_seconds),)
     return trains(1, ranks=ranks, gpu_faults=(fault,))
 
 
@@ -128,7 +129,7 @@ def test_a_script_that_only_prints_stands_still_when_no_rank_does() -> None:
 
 
 def test_a_rank_that_is_done_does_not_stand_still() -> None:
-    done = RankState(rank=1, phase="exit", step=100, exit_code=0, unmoved_seconds=60.0)
+    done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, unmoved_seconds=60.0)
     assert decided(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace as changed
 
 from builders import NOW, PODS, job, pod, status, trains, world
 from ciuic_api.jobstatus import JobStatus, LedgerEntry, Pace, State
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import Evidence, GpuFault, NeighbourSeen, PhaseTime, RankState, Report, Stack
 from ciuic_api.reasons import Reason
 from ciuic_api.watching import Watchdog
@@ -22,9 +23,9 @@ from unit.operator.situations import silent
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
 IN_A_LOOP = ("team/train.py:7 crunch", "team/train.py:90 main")
 PACE = (
-    Pace(phase="step", p99_milliseconds=2_000),
-    Pace(phase="eval", p99_milliseconds=20_000),
-    Pace(phase="data", p99_milliseconds=1),
+    Pace(phase=Phase.STEP, p99_milliseconds=2_000),
+    Pace(phase=Phase.EVAL, p99_milliseconds=20_000),
+    Pace(phase=Phase.DATA, p99_milliseconds=1),
 )
 
 
@@ -66,10 +67,10 @@ LIMIT = 30.0
     [
         ("below the limit", (stands(0, LIMIT - 1), stands(1, LIMIT - 1))),
         ("one rank moves", (stands(0, 500.0), stands(1, 1.0))),
-        ("one rank evaluates", (stands(0, 70.0, phase="eval"), stands(1, 70.0))),
-        ("one rank writes a checkpoint", (stands(0, 600.0, phase="checkpoint"), stands(1, 600.0))),
-        ("one rank compiles", (stands(0, 600.0, phase="compile"), stands(1, 600.0))),
-        ("storage is away that was quick before", (stands(0, 590.0, phase="data"), stands(1, 590.0))),
+        ("one rank evaluates", (stands(0, 70.0, phase=Phase.EVAL), stands(1, 70.0))),
+        ("one rank writes a checkpoint", (stands(0, 600.0, phase=Phase.CHECKPOINT), stands(1, 600.0))),
+        ("one rank compiles", (stands(0, 600.0, phase=Phase.COMPILE), stands(1, 600.0))),
+        ("storage is away that was quick before", (stands(0, 590.0, phase=Phase.DATA), stands(1, 590.0))),
         ("one slot was not heard", (stands(0, 600.0),)),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -180,7 +181,7 @@ def test_storage_that_is_away_is_waited_for(
 @pytest.mark.parametrize("scripted", [True, False])
 def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> None:
     """A script's workers may be in a deadlock; and who sets a limit wants it kept."""
-    reports = [stands(slot, 20_000.0, phase="data", evidence=seen(slot, FROM_DISK)) for slot in (0, 1)]
+    reports = [stands(slot, 20_000.0, phase=Phase.DATA, evidence=seen(slot, FROM_DISK)) for slot in (0, 1)]
     block: dict[str, Any] = {} if scripted else {"deadlines": {"data": 900}}
     found = of(asked(), *reports, **block)
     if scripted:
@@ -192,8 +193,8 @@ def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> No
 def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
     stopped = changed(seen(1, FROM_S3).stacks[0], process_state="T")
     reports = (
-        stands(0, 700.0, phase="data", evidence=seen(0, FROM_S3)),
-        stands(1, 700.0, phase="data", evidence=changed(seen(1, FROM_S3), stacks=(stopped,))),
+        stands(0, 700.0, phase=Phase.DATA, evidence=seen(0, FROM_S3)),
+        stands(1, 700.0, phase=Phase.DATA, evidence=changed(seen(1, FROM_S3), stacks=(stopped,))),
     )
     assert plan(of(asked(), *reports)).reason is Reason.HANG
 
@@ -281,7 +282,7 @@ def test_ranks_that_meet_again_while_a_restart_waits() -> None:
     (first,) = plan(cut_off(2)).status.ledger
     waits = plan(cut_off(2, first)).status
     assert waits.reason == Reason.SITE_FAULT and waits.pause is not None
-    starts = (RankState(rank=slot, phase="restore", step=0, unmoved_seconds=1.0) for slot in (0, 1))
+    starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, unmoved_seconds=1.0) for slot in (0, 1))
     healed = plan(world(job(waits), PODS, {rank.rank: trains(rank.rank, ranks=(rank,)) for rank in starts}))
     assert (healed.reason, healed.status.pause, healed.status.attempt) == (Reason.RESTORING, None, 1)
 
@@ -369,7 +370,7 @@ def test_before_anything_is_learned_the_limit_is_ten_minutes() -> None:
 
 def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> None:
     def told(count: int, p99: float) -> tuple[Report, ...]:
-        times = (PhaseTime(phase="step", count=count, p99_seconds=p99),)
+        times = (PhaseTime(phase=Phase.STEP, count=count, p99_seconds=p99),)
         return tuple(trains(slot, phase_times=times) for slot in (0, 1))
 
     def paces(found: JobStatus, count: int, p99: float) -> dict[str, int]:

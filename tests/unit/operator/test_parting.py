@@ -7,6 +7,7 @@ import pytest
 
 from builders import PODS, AgentFailure, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 from ciuic_api.jobstatus import State
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import STOPPED_EXIT_CODE as STOPPED
 from ciuic_api.protocol import RankState, Report
 from ciuic_api.reasons import Reason
@@ -121,7 +122,7 @@ def test_a_pod_with_more_time_to_end_has_it_for_longer_steps() -> None:
 @pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.LEAVING), (31.0, Reason.POD_EVICTED)])
 def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason: Reason) -> None:
     """It does not tell that it moves; since its end it prints nothing."""
-    rank = RankState(rank=0, phase="script", exit_code=STOPPED, silent_seconds=seconds)
+    rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, silent_seconds=seconds)
     assert planner.plan(ending(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
 
 

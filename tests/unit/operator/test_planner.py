@@ -26,6 +26,7 @@ from builders import (
     world,
 )
 from ciuic_api.lineage import on_lineage
+from ciuic_api.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.model import World
@@ -128,7 +129,7 @@ def test_four_times_the_pods_are_four_times_the_work_at_most(situation: str) -> 
 
 
 def test_ready_ranks_of_one_step_are_the_highest_step() -> None:
-    ranks = (RankState(rank=1, phase="step", step=16),)
+    ranks = (RankState(rank=1, phase=Phase.STEP, step=16),)
     plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: trains(1, ranks=ranks)}))
     assert plan.status.highest_step == 16
 

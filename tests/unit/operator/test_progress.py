@@ -7,6 +7,7 @@ from msgspec.structs import replace as changed
 
 from builders import PODS, job, status, trains, world
 from ciuic_api.jobstatus import SlowRank, State
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import Metrics, RankState
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
@@ -22,7 +23,7 @@ def test_numbers_that_nobody_measures_are_left_out(number: float) -> None:
 
 def test_ranks_that_stand_still_have_no_speed() -> None:
     told = Metrics(step=17, tokens_per_second=2267.0, steps_per_second=1.0)
-    still = (RankState(rank=0, phase="step", step=17, unmoved_seconds=950.0),)
+    still = (RankState(rank=0, phase=Phase.STEP, step=17, unmoved_seconds=950.0),)
     reports = {0: trains(0, metrics=told, ranks=still), 1: trains(1, ranks=(changed(still[0], rank=1),))}
     decided = planner.plan(world(job(status(), watchdog=False), PODS, reports))
     assert decided.reason is Reason.STALLED and decided.status.tokens_per_second is None

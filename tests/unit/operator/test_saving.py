@@ -25,7 +25,8 @@ from builders import (
     world,
 )
 from ciuic_api.jobstatus import AvoidedNode, CheckpointSeen, Condition, ExclusionReason, Pause
-from ciuic_api.protocol import GpuFault, RankState, Report, RestoreFailure, Rollback, UploadState
+from ciuic_api.phases import Phase
+from ciuic_api.protocol import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.model import DeleteJob, Node, Plan, World
@@ -40,7 +41,7 @@ SUSPECT = AvoidedNode(
 LEAVES = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
 
 
-MEMORY = CheckpointSeen(step=90, attempt=1, tier="memory", at="2026-11-30T11:59:00Z")
+MEMORY = CheckpointSeen(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30T11:59:00Z")
 
 
 def prepares(persisted: JobStatus, suspend: bool = False, **fields: Any) -> World:
@@ -244,7 +245,7 @@ def test_slow_uploads_are_waited_for() -> None:
 
 
 def starting(slot: int) -> Report:
-    return trains(slot, 2, held=HELD, ranks=(RankState(rank=slot, phase="restore"),))
+    return trains(slot, 2, held=HELD, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
 
 
 def test_a_node_that_is_about_to_go_is_left_after_a_step() -> None:

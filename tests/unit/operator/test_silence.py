@@ -9,7 +9,7 @@ from msgspec.structs import replace as changed
 
 from builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 from ciuic_api.jobstatus import CheckpointSeen, Failure
-from ciuic_api.protocol import Listener, LogSeen, NeighbourSeen, UploadState
+from ciuic_api.protocol import Listener, LogSeen, NeighbourSeen, Tier, UploadState
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
 from ciuic_operator.model import DeletePod, Node, World
@@ -268,7 +268,7 @@ def test_a_pod_that_the_operator_alone_does_not_hear_is_waited_for(
         released=False,
         state_since="2026-11-29T00:00:00Z",
         last_failure=Failure(reason="RankKilled", message="", at=failed_at),
-        last_committed=CheckpointSeen(step=10, attempt=1, tier="s3", at=failed_at) if committed else None,
+        last_committed=CheckpointSeen(step=10, attempt=1, tier=Tier.S3, at=failed_at) if committed else None,
     )
     of = ring_of(3, {1: unheard}, {}, job(found, nodes=3))
     upload = UploadState(failing_seconds=uploads_fail_for)

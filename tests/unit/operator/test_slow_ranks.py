@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from builders import NOW, PODS, JobStatus, job, status, trains, world
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import RankState, Report
 from ciuic_api.reasons import Reason
 from ciuic_operator import planner
@@ -17,7 +18,7 @@ def working(slot: int, *seconds: float, load: float = 0.5) -> Report:
     """With one rank for each."""
     first = slot * len(seconds)
     ranks = tuple(
-        RankState(rank=first + index, phase="step", step=17, work_seconds=one) for index, one in enumerate(seconds)
+        RankState(rank=first + index, phase=Phase.STEP, step=17, work_seconds=one) for index, one in enumerate(seconds)
     )
     return trains(slot, ranks=ranks, load=load)
 

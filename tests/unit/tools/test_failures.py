@@ -5,6 +5,8 @@ from typing import Any
 from tools.failure_table import Injection, Record, table
 from tools.failures import INJECTIONS, add, to_do
 
+from ciuic_api.protocol import Tier
+
 KILLED: dict[str, Any] = {
     "failure": "kill",
     "reason": "RankKilled",
@@ -55,8 +57,8 @@ def cells(**changes: Any) -> dict[str, str]:
 def test_the_next_step_has_a_target_where_a_rank_was_killed() -> None:
     assert cells(next_step=2.9)["target"] == "met"
     assert cells(next_step=3.1)["target"] == "missed: next step within 3 s from memory"
-    assert cells(next_step=3.1, tier="s3")["target"] == "met"
-    assert cells(next_step=5.1, tier="s3")["target"] == "missed: next step within 5 s from s3"
+    assert cells(next_step=3.1, tier=Tier.S3)["target"] == "met"
+    assert cells(next_step=5.1, tier=Tier.S3)["target"] == "missed: next step within 5 s from s3"
     assert cells(next_step=9.0, failure="delete-pod", replaced=1)["target"] == "met"
 
 

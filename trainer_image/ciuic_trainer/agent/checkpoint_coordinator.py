@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic_api.protocol import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, UploadState
+from ciuic_api.protocol import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, Tier, UploadState
 
 from . import memory, neighbours_identity
 from .neighbours import Neighbours
@@ -98,7 +98,7 @@ class CheckpointCoordinator:
             return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
 
         read_from_peer = None
-        if directive.restore.tier == "peer" and directive.token:  # there is no token if replication is disabled
+        if directive.restore.tier == Tier.PEER and directive.token:  # there is no token if replication is disabled
             peer = self.peers.listener_of(self.replicator.keeper(directive))
             read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
         self.restorer.start(checkpoint, self._pod.get_tiers(), is_needed, read_from_peer)

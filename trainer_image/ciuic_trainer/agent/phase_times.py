@@ -18,7 +18,7 @@ def phase_times(ranks: Iterable[Stays]) -> tuple[PhaseTime, ...]:
             counts[phase] = max(counts.get(phase, 0), count)
             slowest_seconds[phase] = max(slowest_seconds.get(phase, 0.0), percentile(seconds, 0.99))
     return tuple(
-        PhaseTime(phase=str(phase), count=counts[phase], p99_seconds=round(slowest_seconds[phase], 2))
+        PhaseTime(phase=phase, count=counts[phase], p99_seconds=round(slowest_seconds[phase], 2))
         for phase in sorted(counts)
     )
 

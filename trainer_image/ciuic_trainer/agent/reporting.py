@@ -23,7 +23,7 @@ def rank_states(ranks: Mapping[int, Rank], readers: Mapping[int, ProgressReader]
         states.append(
             RankState(
                 rank=number,
-                phase=str(seen.phase) if seen else "init",
+                phase=seen.phase if seen else Phase.INIT,
                 step=seen.step if seen else 0,
                 micro_step=seen.micro_step if seen else 0,
                 unmoved_seconds=max(0.0, now - moved_at) if moved_at is not None else 0.0,

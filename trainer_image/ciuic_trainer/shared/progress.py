@@ -6,7 +6,6 @@ growing sequence and a checksum: a reader takes the newest whole one and never s
 was killed in the middle of a write.
 """
 
-import enum
 import math
 import mmap
 import os
@@ -18,26 +17,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from ciuic_api.phases import Phase as Phase
+
 from . import stays
 
 _SLOT_OFFSETS_BYTES = (0, 256)
 _BODY = struct.Struct("<QQQQQIddddQQd")
 """sequence, attempt, step, micro-step, pid, phase, moved at, loss, eval loss, tokens/s, metrics step, skipped steps, work"""
 _CRC = struct.Struct("<I")
-
-
-class Phase(enum.StrEnum):
-    INIT = "init"
-    COMPILE = "compile"
-    RESTORE = "restore"
-    STEP = "step"
-    EVAL = "eval"
-    CHECKPOINT = "checkpoint"
-    DATA = "data"
-    EXIT = "exit"
-    PROFILE = "profile"
-    SCRIPT = "script"
-    """Of a script that has told no step yet, and may never do so: whether it moves is not known."""
 
 
 _PHASES = tuple(Phase)

@@ -19,6 +19,7 @@ from ciuic_api.accumulation import AccumulationMode, micro_steps, rate_factor
 from ciuic_api.contract import contract
 from ciuic_api.lineage import Skip
 from ciuic_api.memory_estimate import estimate
+from ciuic_api.protocol import RemarkReason
 from ciuic_api.training import Training
 from ciuic_trainer.shared.messages import Record, Sender
 from ciuic_trainer.shared.progress import Phase, ProgressWriter
@@ -157,7 +158,7 @@ def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) 
     if training.profile is not None and training.profile.from_step <= state.step:
         log.say(f"no profile: training.profile.fromStep is {training.profile.from_step}, and step {state.step} is done")
     for sentence in precision.remarks:
-        remark("PrecisionUnavailable", sentence)
+        remark(RemarkReason.PRECISION_UNAVAILABLE, sentence)
 
     # -- steps --------------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ What is decided, guards.py decides.
 import torch
 import torch.distributed
 
-from ciuic_api.protocol import Rollback
+from ciuic_api.protocol import RemarkReason, Rollback
 from ciuic_trainer.shared.messages import Record, Sender
 
 from .annealing import measured_anew
@@ -133,7 +133,7 @@ class Watch:
             blacklisted=bad_samples,
         )
         self._say(
-            "StepSkipped",
+            RemarkReason.STEP_SKIPPED,
             f"step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
             f" {result.gradient_norm:.6g}"
             + (f", first bad value in {where}" if where else "")
@@ -144,7 +144,8 @@ class Watch:
         self._log.record("guard-rate", step=step, factor=now)
         if now < before:
             self._say(
-                "LearningRateLowered", f"step {step}: bad steps repeat, the learning rate is now {now:g} of the plan"
+                RemarkReason.LEARNING_RATE_LOWERED,
+                f"step {step}: bad steps repeat, the learning rate is now {now:g} of the plan",
             )
         else:
             self._say("LearningRateRaised", f"step {step}: no bad steps lately, the rate is now {now:g} of the plan")
