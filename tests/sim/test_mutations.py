@@ -17,7 +17,7 @@ from ciuic_api.reasons import Reason
 from ciuic_operator import health, planner, silence
 from ciuic_operator.health import Fault
 from ciuic_operator.model import Plan, Pod, World
-from ciuic_operator.planner import failing, hanging, losing, restore, starting, suspending
+from ciuic_operator.planner import JobPhase, failing, hanging, losing, restore, starting, suspending
 from ciuic_operator.planner.directives import directives
 from ciuic_operator.planner.restore import Choice, Verdict
 from ciuic_operator.silence import Lost
@@ -125,8 +125,8 @@ def an_old_look_at_the_run_will_do(patch: Patch) -> None:
         fresh = replace(agent, report=changed(agent.report, run=run))
         return starting.release(replace(world, agents={**world.agents, agent.pod_uid: fresh}))
 
-    rules = tuple(broken if rule is starting.release else rule for rule in planner.RULES)
-    patch.setattr(planner, "RULES", rules)
+    rules = tuple(broken if rule is starting.release else rule for rule in planner.RULES[JobPhase.PREPARING])
+    patch.setitem(planner.RULES, JobPhase.PREPARING, rules)
 
 
 def silence_is_a_fault(patch: Patch) -> None:
@@ -193,7 +193,8 @@ def a_suspended_job_goes_on_as_the_same_attempt(patch: Patch) -> None:
 
 
 def ranks_that_hang_are_left_alone(patch: Patch) -> None:
-    patch.setattr(planner, "RULES", tuple(rule for rule in planner.RULES if rule is not hanging.hanging))
+    rules = tuple(rule for rule in planner.RULES[JobPhase.ACTIVE] if rule is not hanging.hanging)
+    patch.setitem(planner.RULES, JobPhase.ACTIVE, rules)
 
 
 def a_pause_is_a_hang(patch: Patch) -> None:

@@ -1,11 +1,16 @@
-"""The policy of the product: World -> Plan. Pure; called by `reconcile` and by the simulation.
+"""Decides what to do with a job: a pure function from a World to a Plan.
 
-RULES is read top to bottom and the first rule that answers wins. Each decision carries its reason.
+A pass records the agents' reports in the status, determines the job's phase, and tries the rules of that phase in order. The
+first rule that returns a plan wins. Post-processing then adds what every plan needs.
 """
 
+import enum
+from collections.abc import Callable
 from dataclasses import replace
 
-from ..model import Plan, World
+from ciuic_api.jobstatus import TERMINAL, State
+
+from ..model import Job, Plan, World
 from ..status_limits import fit_to_schema
 from . import (
     accounting,
@@ -28,47 +33,103 @@ from . import (
 from .directives import directives
 from .warnings import with_warnings
 
-RULES = (
-    ending.deleting,
-    ending.finished,
-    suspending.suspended,
-    suspending.resumed,
-    admission.impossible,
-    ending.past_deadline,
-    pods.surplus_pods,
-    ending.succeeded,
-    rolling_back.diverged,
-    losing.lost,
-    logged.hopeless,
-    explaining.explained,
-    failing.failed,
-    failing.asked,
-    parting.leaving,
-    logged.logged,
-    hanging.hanging,
-    progress.running,
-    pods.old_pods,
-    pods.pods_elsewhere,
-    saving.ending_pods,
-    pods.avoided_pods,
-    spares.takes_over,
-    pods.missing_pods,
-    starting.first_attempt,
-    pods.waiting_pods,
-    starting.quiescing,
-    starting.release,
-)
+Rule = Callable[[World], Plan | None]
+
+
+class JobPhase(enum.Enum):
+    """Selects the rules that apply to a job. It is derived in each pass and never persisted."""
+
+    DELETING = enum.auto()
+    FINISHED = enum.auto()
+    SUSPENDED = enum.auto()
+    """The spec requests suspension. Pods may still be shutting down."""
+    RESUMING = enum.auto()
+    PREPARING = enum.auto()
+    """The ranks of the current attempt have not been started. Every restart returns to this phase."""
+    ACTIVE = enum.auto()
+    """The ranks have been started. This includes restart backoff and the collection of diagnostics: their rule matches again
+    in each pass, so a more specific fault can take over and a stall that clears needs no restart."""
+
+
+# The last rule of each phase always returns a plan.
+RULES: dict[JobPhase, tuple[Rule, ...]] = {
+    JobPhase.DELETING: (ending.deleting,),
+    JobPhase.FINISHED: (ending.finished,),
+    JobPhase.SUSPENDED: (suspending.suspended,),
+    JobPhase.RESUMING: (suspending.resumed,),
+    JobPhase.PREPARING: (
+        # Deadlines do not run while the spec is refused, but they end every wait below.
+        admission.impossible,
+        ending.past_deadline,
+        # Clean up after the last attempt first: this can exclude a node or fail the job.
+        pods.surplus_pods,
+        losing.lost,
+        explaining.explained,
+        # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
+        pods.old_pods,
+        pods.pods_elsewhere,
+        saving.ending_pods,
+        pods.avoided_pods,
+        # A spare fills an empty slot faster than a new pod.
+        spares.takes_over,
+        pods.missing_pods,
+        # This needs only slot 0, so storage errors are reported while other pods are still pending.
+        starting.first_attempt,
+        # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
+        pods.waiting_pods,
+        starting.quiescing,
+        starting.release,
+    ),
+    JobPhase.ACTIVE: (
+        # These come first because the rules below can wait indefinitely.
+        ending.past_deadline,
+        pods.surplus_pods,
+        # Once the final checkpoint is committed, a fault must not cause a restart.
+        ending.succeeded,
+        # Specific causes come before the generic rank failures that they lead to.
+        rolling_back.diverged,
+        losing.lost,
+        logged.hopeless,
+        explaining.explained,
+        failing.failed,
+        # Planned restarts come after failures, so that they cannot hide one from the restart limits.
+        failing.asked,
+        parting.leaving,
+        # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
+        logged.logged,
+        hanging.hanging,
+        progress.running,
+    ),
+}
+
+
+def determine_phase(job: Job) -> JobPhase:
+    """Derive the phase of a job from its metadata, spec and status."""
+    if job.deleting:
+        return JobPhase.DELETING
+    if job.status.state in TERMINAL:
+        return JobPhase.FINISHED
+    if job.spec.run_policy.suspend:
+        return JobPhase.SUSPENDED
+    if job.status.state in (State.SUSPENDING, State.SUSPENDED):
+        return JobPhase.RESUMING
+    return JobPhase.ACTIVE if job.status.released else JobPhase.PREPARING
 
 
 def plan(world: World) -> Plan:
+    """Return the status to persist, the actions to take and the directives to send for one job."""
     seen = world.with_status(progress.observed(world))
-    decided = next(answer for rule in RULES if (answer := rule(seen)) is not None)
-    if world.job.deleting:
+    phase = determine_phase(seen.job)
+    decided = next(answer for rule in RULES[phase] if (answer := rule(seen)) is not None)
+    if phase is JobPhase.DELETING:
         return replace(decided, status=fit_to_schema(decided.status))
+
     decided = progress.speed_of_now(decided)
     decided = spares.kept(seen, decided)
     decided = admission.update_admitted_condition(seen, decided)
+    # These two detect changes since the persisted status, so they get the original world.
     decided = with_warnings(world, decided)
     decided = accounting.accounted(world, decided)
+    # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(decided.status, persisted=world.job.status)
     return replace(decided, status=status, directives=directives(seen, status))

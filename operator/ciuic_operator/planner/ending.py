@@ -1,7 +1,7 @@
 """Rules about the end of a job: deleted, finished, over its deadline, done. Pure."""
 
 from ciuic_api.job import CleanPods
-from ciuic_api.jobstatus import TERMINAL, State
+from ciuic_api.jobstatus import State
 from ciuic_api.lineage import CheckpointId, counts
 from ciuic_api.protocol import AgentState, Report
 from ciuic_api.reasons import Reason
@@ -20,19 +20,15 @@ FINISH_LIMIT_SECONDS = 30.0
 """How long an agent may take to end after its job has ended, before its pod is deleted."""
 
 
-def deleting(world: World) -> Plan | None:
+def deleting(world: World) -> Plan:
     """Children go by their ownerReferences; nothing of ours holds the job back."""
     status = world.job.status
-    if not world.job.deleting:
-        return None
     return Plan(reason=Reason.POD_DELETED, message="the job is being deleted", status=status, recheck_after=3600.0)
 
 
-def finished(world: World) -> Plan | None:
+def finished(world: World) -> Plan:
     """Agents end by directive, so that pods keep their logs; those that can not hear are deleted after a while."""
     job, status = world.job, world.job.status
-    if status.state not in TERMINAL:
-        return None
     over = seconds_since(status.finished_at, world.now)
     ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pods
     actions: list[Action] = []
@@ -79,8 +75,6 @@ def past_deadline(world: World) -> Plan | None:
 def succeeded(world: World) -> Plan | None:
     """Complete only when the last checkpoint is safe: until then the pods that hold it stay."""
     status, reports = world.job.status, world.reports
-    if not status.released:
-        return None
     steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
     if 0 < steps <= _safe_step(world):
         found = faults(world)

@@ -44,7 +44,7 @@ OF_A_POD = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reas
 def failed(world: World) -> Plan | None:
     """A fault ends the attempt everywhere: under ZeRO-3 every rank holds a piece of the state."""
     status = world.job.status
-    found = faults(world) if status.released else []
+    found = faults(world)
     of_ranks = bool(found) and all(fault.rank is not None for fault in found)
     if of_ranks and (silent := lost_pods(world, SILENT_SECONDS)):
         return restart(world, status, lost_at_once(silent))
@@ -84,7 +84,7 @@ def _is_unclear(world: World, found: list[Fault]) -> bool:
 def asked(world: World) -> Plan | None:
     """A restart by hand, also without watchdog. Of a job whose ranks do not run nothing is restarted for it."""
     status, wanted = world.job.status, world.job.restart_asked
-    if not status.released or not wanted or wanted == status.restart_asked:
+    if not wanted or wanted == status.restart_asked:
         return None
     message = f"a restart was asked for ({wanted})"
     fault = Fault(reason=Reason.RESTART_ASKED, slot=None, message=message, fingerprint="asked")

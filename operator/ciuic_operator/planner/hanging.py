@@ -43,7 +43,7 @@ class Standstill:
 def standstill(world: World) -> Standstill | None:
     """None as long as some rank moves, may stand where it stands, or is not known. Ranks that are done wait for nobody."""
     status, heard = world.job.status, world.heard
-    if not status.released or len(heard) < world.job.spec.nodes:
+    if len(heard) < world.job.spec.nodes:
         return None
     least: Standstill | None = None
     for agent in heard.values():
@@ -133,7 +133,7 @@ def hanging(world: World) -> Plan | None:
 def _beside_a_broken_gpu(world: World) -> Fault | None:
     """The GPU beside which a rank stands still, whoever may rightly do so elsewhere: it will not go on there."""
     job = world.job
-    if not job.status.released or not job.ends_living_ranks(Judgement.GPU_FAULT):
+    if not job.ends_living_ranks(Judgement.GPU_FAULT):
         return None
     for fault in broken_gpus(world):
         beside = world.reports[fault.slot].ranks if fault.slot is not None else ()

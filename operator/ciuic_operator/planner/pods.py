@@ -51,7 +51,7 @@ def surplus_pods(world: World) -> Plan | None:
 def pods_elsewhere(world: World) -> Plan | None:
     """An attempt that starts anyway needs agents that can be told so: pods of another installation are replaced."""
     status = world.job.status
-    if status.released or not world.elsewhere:
+    if not world.elsewhere:
         return None
     actions = tuple(
         DeletePod(name=pod.name, uid=pod.uid, why="its agent looks for another installation of the operator")
@@ -65,8 +65,6 @@ def avoided_pods(world: World) -> Plan | None:
     """A node that somebody wants to keep off keeps its pod until ranks are started anew anyhow. A pod that has found no
     node yet is made anew for the nodes that are to be avoided now."""
     avoid, status = world.job.keeps_off, world.job.status
-    if status.released:
-        return None
     stuck = [pod for pod in world.current.values() if fits_nowhere(world, pod)]
     if stuck:
         failed = ", ".join(one.node for one in status.avoided if not one.going)

@@ -203,11 +203,9 @@ def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> CheckpointSeen:
     return CheckpointSeen(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
 
 
-def running(world: World) -> Plan | None:
+def running(world: World) -> Plan:
     """Nothing is wrong, or nothing is known: a healthy job is left alone, whatever is silent."""
     status = world.job.status
-    if not status.released:
-        return None
     if world.reconnecting or may_last(world):
         return keep_state(world)
     if status.evidence_since is not None:  # what was kept is of a standstill that is over, and of no failure to come

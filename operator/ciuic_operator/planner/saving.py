@@ -130,7 +130,7 @@ def is_lost_with(world: World, pods: Collection[Pod]) -> bool:
 def ending_pods(world: World) -> Plan | None:
     """One that is drained while no rank runs has time to end, too. Its successor would have to go further back."""
     slots = ending(world)
-    if world.job.status.released or not slots:
+    if not slots:
         return None
     going = [world.newest[slot] for slot in slots]
     return saved_first(world, going) if is_lost_with(world, going) else None

@@ -140,7 +140,7 @@ def _is_quiet(report: Report, attempt: int) -> bool:
     return report.attempt == attempt and report.state is AgentState.QUIESCED and report.preflight is not None
 
 
-def release(world: World) -> Plan | None:
+def release(world: World) -> Plan:
     """All is quiet: choose where to start, write it down, and let go."""
     job, status, reports = world.job, world.job.status, world.reports
     run = reports[0].run

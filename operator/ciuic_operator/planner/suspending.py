@@ -19,10 +19,8 @@ STOP_SECONDS = int(SUSPEND_LIMIT_SECONDS / 2)
 """Half of these, for the step that the ranks are in and the copy after it; the rest is for uploads."""
 
 
-def suspended(world: World) -> Plan | None:
-    job, status = world.job, world.job.status
-    if not job.spec.run_policy.suspend:
-        return None
+def suspended(world: World) -> Plan:
+    status = world.job.status
     limit = UPLOAD_LIMIT_SECONDS if _is_uploading(world) else SUSPEND_LIMIT_SECONDS
     too_long = status.state is State.SUSPENDING and seconds_since(status.state_since, world.now) > limit
     if all(_is_gone(pod, world, too_long or status.state is State.SUSPENDED) for pod in world.pods):
@@ -85,11 +83,9 @@ def _is_gone(pod: Pod, world: World, too_long: bool) -> bool:
     return lost or too_long
 
 
-def resumed(world: World) -> Plan | None:
+def resumed(world: World) -> Plan:
     """A new attempt: what was told to stop is never told to run again."""
     status = world.job.status
-    if status.state not in (State.SUSPENDED, State.SUSPENDING):
-        return None
     if status.released and (waits := last_checkpoint(world)):
         return say(world, status, status.state, Reason.SUSPENDING, waits, recheck_after=1.0)
     if status.attempt > 0:

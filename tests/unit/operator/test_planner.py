@@ -1,6 +1,7 @@
 """The planner, one row per situation. A row says the situation, the reason that must be given, and what must follow."""
 
 import sys
+from itertools import chain
 from types import FrameType
 from typing import Any
 
@@ -69,9 +70,10 @@ def test_row(row: Row) -> None:
     assert wrong(row) is None
 
 
-@pytest.mark.parametrize("rule", planner.RULES, ids=lambda rule: rule.__name__)
+@pytest.mark.parametrize("rule", list(dict.fromkeys(chain(*planner.RULES.values()))), ids=lambda rule: rule.__name__)
 def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "RULES", tuple(other for other in planner.RULES if other is not rule))
+    for phase, rules in planner.RULES.items():
+        monkeypatch.setitem(planner.RULES, phase, tuple(other for other in rules if other is not rule))
     assert any(wrong(row) for row in ROWS)
 
 
