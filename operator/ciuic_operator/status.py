@@ -132,3 +132,10 @@ def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
                 }
             )
     return changed(status, lineage=tuple(links))
+
+
+def has_made_progress(status: JobStatus) -> bool:
+    """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
+    # A new job inherits the last checkpoint of its run before any of its own ranks have started.
+    has_checkpoint = status.last_committed is not None and (status.released or bool(status.ledger))
+    return status.highest_step > 0 or has_checkpoint or status.proven

@@ -14,7 +14,7 @@ from ciuic_api.reasons import Reason
 
 from ..health import JUDGED, Fault
 from ..model import Fleet, Job, Plan, World
-from ..status import changed, parse_time, seconds_since, timestamp
+from ..status import changed, has_made_progress, parse_time, seconds_since, timestamp
 from .plans import say
 
 FAILED_JOBS = 5
@@ -90,11 +90,6 @@ def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
         step=world.reached,
     )
     return changed(status, correlated_failure=record)
-
-
-def has_made_progress(status: JobStatus) -> bool:
-    """Return whether the job has ever completed a step, committed a checkpoint or reached the minimum uptime."""
-    return status.highest_step > 0 or status.last_committed is not None or status.proven
 
 
 def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, Fleet]:

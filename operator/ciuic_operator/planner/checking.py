@@ -12,6 +12,7 @@ from ciuic_api.reasons import Reason
 from ..health import Fault, broken_gpus
 from ..model import DeletePod, Plan, Pod, World
 from ..silence import STARTING_SECONDS, UNREACHABLE_SECONDS
+from ..status import has_made_progress
 from .ladder import leaves_node, left_within
 from .plans import say, starting_state, waits
 from .pods import age_seconds
@@ -31,7 +32,9 @@ def unfit(world: World) -> Plan | None:
     if not failed:
         return _beside_a_broken_gpu(world)
     slot, problem = next(iter(failed.items()))
-    if not _has_run(world) or len(failed) > max(1, world.job.spec.nodes // 2):
+    # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
+    passed_before = has_made_progress(world.job.status) or bool(world.job.status.ledger)
+    if not passed_before or len(failed) > max(1, world.job.spec.nodes // 2):
         return waits(world, Reason.PREFLIGHT_FAILED, f"slot {slot}: {problem.full_message}")
     # The same spec has passed before, so the advice to change it is left out.
     pod = world.current[slot]
@@ -49,12 +52,6 @@ def _beside_a_broken_gpu(world: World) -> Plan | None:
         return waits(world, Reason.GPU_FAULT, message)
     state, message = starting_state(status), fault.message + note
     return say(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
-
-
-def _has_run(world: World) -> bool:
-    """Every pod passed its checks then, and little can have been changed since."""
-    status = world.job.status
-    return bool(status.ledger) or status.highest_step > 0 or status.proven
 
 
 def _worth_seconds(world: World, pod: Pod) -> float:

@@ -9,7 +9,7 @@ from ciuic_api.reasons import Reason
 from ..health import Fault, faults, is_ending
 from ..model import Action, DeleteJob, DeletePod, Plan, Pod, World
 from ..silence import UNREACHABLE_SECONDS, unreachable_pods
-from ..status import changed, seconds_since, timestamp
+from ..status import changed, has_made_progress, seconds_since, timestamp
 from .failing import restart
 from .hanging import standstill
 from .plans import fail, keep_state, say, settled
@@ -63,10 +63,8 @@ def past_deadline(world: World) -> Plan | None:
         message = f"the job ran for {int(age)} s, longer than runPolicy.activeDeadlineSeconds allows"
         return fail(world, status, Reason.ACTIVE_DEADLINE, message)
     limit = policy.startup_deadline_seconds
-    ran = (
-        bool(status.highest_step) or status.proven
-    )  # one that is resumed may wait for its place as long as after a failure
-    if limit is not None and status.state is State.PENDING and age > limit and not ran:
+    # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
+    if limit is not None and status.state is State.PENDING and age > limit and not has_made_progress(status):
         message = f"the pods were not ready after {int(age)} s: {status.message}"
         return fail(world, status, Reason.STARTUP_DEADLINE, message)
     return None

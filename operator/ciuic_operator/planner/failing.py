@@ -22,8 +22,8 @@ from ..account import moment
 from ..health import Fault, faults
 from ..model import RECONNECT_SECONDS, Plan, World
 from ..silence import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
-from ..status import changed, seconds_since, timestamp
-from .breaker import before_last_try, has_made_progress, is_correlated, paused, record_correlated_failure
+from ..status import changed, has_made_progress, seconds_since, timestamp
+from .breaker import before_last_try, is_correlated, paused, record_correlated_failure
 from .failure_history import list_crash_loop_candidates, prune_history
 from .ladder import leaves_node
 from .parting import last_checkpoint

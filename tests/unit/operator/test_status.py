@@ -13,6 +13,7 @@ from builders import (
     JobStatus,
     State,
     checkpoint,
+    committed,
     ended,
     job,
     quiet,
@@ -108,3 +109,9 @@ def test_highest_step_goes_back_to_the_restored_checkpoint() -> None:
     reports = {slot: quiet(slot, 2, held=(checkpoint(10),)) for slot in (0, 1)}
     after = planner.plan(world(job(restarting(highest_step=50)), PODS, reports)).status
     assert after.released and after.highest_step == 10
+
+
+def test_inherited_checkpoint_does_not_disable_the_startup_deadline() -> None:
+    pending = status(State.PENDING, released=False, last_committed=committed(10))
+    plan = planner.plan(world(job(pending, runPolicy={"startupDeadlineSeconds": 60})))
+    assert plan.reason is Reason.STARTUP_DEADLINE
