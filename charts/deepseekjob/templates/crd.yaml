@@ -166,8 +166,8 @@ spec:
                     maxLength: 128
               image:
                 type: string
-                description: 'Image of the rank pods: holds the agent and, with `training`, the trainer.'
-                default: ciuic/deepseek-train:latest
+                description: The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart
+                  value `trainerImage`.
                 minLength: 1
                 maxLength: 1024
               training:
@@ -196,6 +196,11 @@ spec:
                     parameters, and its default is for the tiny model; state it: DeepSeek-V2-Lite was trained with 4.2e-4'
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
                     <= 100000000) || self.learningRate.peak <= 0.002
+                - message: 'training.data is required for this model: the bundled sample text is only for the Tiny test model;
+                    set training.data.path to the output of ciuic-tokenize, or for a smoke test set training.data.sources
+                    to [{path: /opt/ciuic/data/kjv}]'
+                  rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
+                    || has(self.model.preset) && self.model.preset != 'Tiny')
                 - message: training.profile.fromStep must not exceed steps; lower it
                   rule: '!has(self.profile) || self.profile.fromStep <= self.steps'
                 - message: training.linearPrecision.bf16 is for precision fp8; set that, or remove the list
@@ -494,9 +499,9 @@ spec:
                     properties:
                       path:
                         type: string
-                        description: 'Folder in the pod that holds manifest.json, tokenizer.json and the shards (the image
-                          brings the default), or the same in S3: `s3://bucket/folder`, with endpoint, region and keys of
-                          `checkpoint`. Its shards come to `cache` shortly before they are read.'
+                        description: 'Folder in the pod that holds manifest.json, tokenizer.json and the shards (the default
+                          is sample text for Tiny only), or the same in S3: `s3://bucket/folder`, with endpoint, region and
+                          keys of `checkpoint`. Its shards come to `cache` shortly before they are read.'
                         default: /opt/ciuic/data/kjv
                         minLength: 1
                         maxLength: 1024
@@ -2386,6 +2391,11 @@ spec:
                 description: Value of the annotation ciuic.io/restart-asked that ranks were restarted for, or had not run
                   yet for.
                 maxLength: 64
+              image:
+                type: string
+                description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
+                  and resumed.
+                maxLength: 1024
               podTemplateHash:
                 type: string
                 description: Of podTemplate and image when the attempt's pods were first created.
@@ -2515,153 +2525,170 @@ spec:
           message: checkpoint.memory can not be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'image may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or, when
             the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
-            == oldSelf.spec.podTemplate)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state ==
-            'Suspended')
+            == oldSelf.spec.podTemplate)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
+            'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or,
             when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.every)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.every))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.every)) || self.spec.checkpoint.every == oldSelf.spec.checkpoint.every))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'checkpoint.every may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.steps may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
             or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
             && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.data may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
             or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
             && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
-            == oldSelf.spec.training.microBatchSize)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            == oldSelf.spec.training.microBatchSize)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.microBatchSize may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.rankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.measureRanks)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.measureRanks))
             && (!(has(self.spec.training) && has(self.spec.training.measureRanks)) || self.spec.training.measureRanks == oldSelf.spec.training.measureRanks))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.measureRanks may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientAccumulation)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.gradientAccumulation)) && (!(has(self.spec.training) && has(self.spec.training.gradientAccumulation))
             || self.spec.training.gradientAccumulation == oldSelf.spec.training.gradientAccumulation)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
+            == 'InvalidSpec'))
           message: 'training.gradientAccumulation may change only while the job is suspended; set runPolicy.suspend: true
             and wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.accumulation may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
             && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.precision may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
             && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
-            == oldSelf.spec.training.linearPrecision)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            == oldSelf.spec.training.linearPrecision)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.linearPrecision may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
             && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.learningRate may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
             && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.weightDecay may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
-            == oldSelf.spec.training.gradientClipping)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            == oldSelf.spec.training.gradientClipping)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.gradientClipping may change only while the job is suspended; set runPolicy.suspend: true and
             wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.balanceFactor)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.balanceFactor))
             && (!(has(self.spec.training) && has(self.spec.training.balanceFactor)) || self.spec.training.balanceFactor ==
-            oldSelf.spec.training.balanceFactor)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            oldSelf.spec.training.balanceFactor)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.balanceFactor may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
-            == oldSelf.spec.training.expertParallel)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            == oldSelf.spec.training.expertParallel)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.expertParallel may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
             && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.guards may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
             or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
             && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
-            oldSelf.spec.training.deterministic)) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state
-            == 'Suspended')
+            oldSelf.spec.training.deterministic)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.deterministic may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
             && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.eval may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
             or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
             && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.profile may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.logFiles)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.logFiles))
             && (!(has(self.spec.training) && has(self.spec.training.logFiles)) || self.spec.training.logFiles == oldSelf.spec.training.logFiles))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.logFiles may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
             && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
+            && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.deepspeed may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeedConfigMap)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.deepspeedConfigMap)) && (!(has(self.spec.training) && has(self.spec.training.deepspeedConfigMap))
             || self.spec.training.deepspeedConfigMap == oldSelf.spec.training.deepspeedConfigMap)) || (has(oldSelf.status)
-            && has(oldSelf.status.state) && oldSelf.status.state == 'Suspended')
+            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
+            == 'InvalidSpec'))
           message: 'training.deepspeedConfigMap may change only while the job is suspended; set runPolicy.suspend: true and
             wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
