@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from ciuic_api.alerting import AlertKind
 
+from ..backoff import backoff_seconds
 from .model import Alert
 
 WINDOW_SECONDS = 5.0
@@ -141,9 +142,8 @@ class Mailbox:
         self._not_before = now + WINDOW_SECONDS
 
     def _back_off(self, now: float, asked_seconds: float) -> None:
-        low, high = BACKOFF_SECONDS
-        wait = min(high, low * 2.0 ** min(self._failures, 10))
         self._failures += 1
+        wait = backoff_seconds(self._failures, *BACKOFF_SECONDS)
         self._not_before = now + max(wait, min(asked_seconds, OLD_SECONDS))
 
     def _make_room(self) -> None:
