@@ -92,7 +92,7 @@ class Accumulation(Schema):
     mode: AccumulationMode = AccumulationMode.FIXED
     """`Fixed`: gradientAccumulation at every step. `ByStep`: it is the base that the stages multiply. `Dynamic`:
     it doubles, up to fourfold, when the GPUs computed less than 60 percent of the time in three steps on end and 20 percent of
-    their memory is free; it halves when less than 5 percent is."""
+    their memory is free; it halves when less than 5 percent is free, but never drops below gradientAccumulation."""
     stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _STAGES
     """For ByStep."""
     prometheus: LoadQueries | None = None

@@ -95,7 +95,7 @@ async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     def follows(factor: float) -> bool:
         nonlocal state
         if (load := watch.take()) is not None:
-            state = after(2, state, load)
+            state = after(state, load)
         return state.factor == factor
 
     while len(devices.plays) > 1:
@@ -104,7 +104,7 @@ async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     devices.plays = deque([IDLE])
     await eventually("more of them for idle GPUs", lambda: follows(4))
     devices.plays = deque([FULL])
-    await eventually("fewer of them when memory is short", lambda: follows(0.5))
+    await eventually("fewer of them when memory is short", lambda: follows(1))
     assert all("the accumulation stays as it is: " in problem for problem in said), "until there was an answer"
 
 

@@ -21,14 +21,15 @@ DYNAMIC = Accumulation.model_validate(
         pytest.param([IDLE, IDLE, BUSY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="not with a busy one between"),
         pytest.param([FULL] * 6, [4] * 6, id="not without memory to spare"),
         pytest.param([IDLE] * 12, [4] * 2 + [8] * 3 + [16] * 7, id="up to fourfold"),
-        pytest.param([SHORT, BUSY, SHORT, SHORT, SHORT], [2, 2, 1, 1, 1], id="fewer at once, and at least one"),
-        pytest.param([IDLE, IDLE, SHORT, IDLE, IDLE, IDLE], [4, 4, 2, 2, 2, 4], id="and more again"),
+        pytest.param([SHORT, BUSY, SHORT, SHORT, SHORT], [4] * 5, id="never below gradientAccumulation"),
+        pytest.param([IDLE] * 6 + [SHORT] * 3, [4, 4, 8, 8, 8, 16, 8, 4, 4], id="low memory undoes increases"),
+        pytest.param([IDLE, IDLE, SHORT, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
     ],
 )
 def test_the_load_decides(loads: list[Load], counts: list[int]) -> None:
     state, found = LoadState(), []
     for load in loads:
-        state = after(4, state, load)
+        state = after(state, load)
         found.append(micro_steps(4, DYNAMIC, 0, state.factor))
     assert found == counts
 

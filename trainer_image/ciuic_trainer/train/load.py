@@ -39,10 +39,13 @@ class LoadState(msgspec.Struct, frozen=True, kw_only=True):
     idle_in_a_row: int = 0
 
 
-def after(base: int, state: LoadState, load: Load) -> LoadState:
-    """A step during which this was read. `base` is gradientAccumulation, of which at least one stays. Pure."""
+def after(state: LoadState, load: Load) -> LoadState:
+    """Return the accumulation state after one load reading.
+
+    Low memory only undoes earlier increases. Going below `gradientAccumulation` would shrink the batch without freeing memory.
+    """
     if load.free_memory_percent < SHORT_MEMORY_PERCENT:
-        return LoadState(factor=state.factor / 2 if base * state.factor >= 2 else state.factor)
+        return LoadState(factor=max(1.0, state.factor / 2))
     if load.utilization_percent >= IDLE_PERCENT or load.free_memory_percent < SPARE_MEMORY_PERCENT:
         return LoadState(factor=state.factor)
     if state.idle_in_a_row + 1 < IDLE_STEPS:

@@ -304,7 +304,7 @@ def follow_load(state: TrainState, training: Training, read: Load | None, device
     if bool(told.isnan().any()):
         return
     base, load, before = training.micro_steps(), Load(*told.tolist()), state.load
-    state.load = after(base, before, load)
+    state.load = after(before, load)
     if state.load.factor != before.factor:
         count = micro_steps(base, training.accumulation, state.step, state.load.factor)
         log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
