@@ -18,6 +18,10 @@ class Routing(enum.StrEnum):
     SOFTMAX = "Softmax"
 
 
+MODEL_TYPES = {Routing.SIGMOID: "deepseek_v3", Routing.SOFTMAX: "deepseek_v2"}
+"""The Hugging Face `model_type` that implements each routing method."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Architecture:
     """A DeepSeek model with nothing left open. The fields are those of Model, which says what they mean."""
@@ -350,9 +354,9 @@ class Model(Schema):
     """With config: how many the model has, or a little more. The memory for checkpoints is sized by it."""
 
     pretrained: Annotated[str | None, folder("training.model.pretrained")] = None
-    """Folder with config.json and safetensors files, as the hub has them: the training begins with those weights, and what the
-    fields above do not say of the model (positions, factors) is as in that config.json. A folder in the pod, mounted with
-    podTemplate, or `s3://bucket/folder`, with endpoint, region and keys of `checkpoint`."""
+    """Directory with config.json and safetensors files in Hugging Face format. Training starts from these weights. The model type
+    and sizes must match config.json; other fields in `config`, such as rope_theta, override it. Use a directory that is mounted
+    with podTemplate, or `s3://bucket/prefix`, which is read with the endpoint, region and credentials of `checkpoint`."""
 
     def architecture(self) -> Architecture:
         """Of a model without `config`."""

@@ -1,6 +1,8 @@
 """What a job says of its model, as transformers takes it."""
 
+import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -107,3 +109,66 @@ def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
         assert [name for name, module in built.named_modules() if "BatchNorm" in type(module).__name__] == [], (
             model_type
         )
+
+
+def override_pretrained(directory: Path, model_type: str, overrides: dict[str, Any], *, legacy: bool = False) -> Any:
+    """Save a config.json, in the format of transformers 4 if `legacy`, and load it with `overrides`."""
+    sizes: dict[str, Any] = {"model_type": model_type, "vocab_size": 64, "hidden_size": 64, "num_hidden_layers": 2}
+    stored = sizes | {"num_attention_heads": 4, "num_key_value_heads": 4, "rope_theta": 5000.0}
+    if legacy:
+        (directory / "config.json").write_text(json.dumps(stored))
+    else:
+        AutoConfig.for_model(**stored).save_pretrained(directory)
+    model = Model.model_validate({"config": sizes | overrides, "parameters": 9, "pretrained": str(directory)})
+    return transformers_config(model, 64, directory)
+
+
+@pytest.mark.parametrize("legacy", [False, True])
+def test_rope_overrides_apply_to_a_pretrained_model(tmp_path: Path, legacy: bool) -> None:
+    config = override_pretrained(tmp_path, "qwen2", {"rope_theta": 300000}, legacy=legacy)
+    assert config.rope_parameters["rope_theta"] == 300000
+    scaling = {"rope_type": "linear", "factor": 2.0}
+    config = override_pretrained(tmp_path, "qwen2", {"rope_scaling": scaling}, legacy=legacy)
+    assert config.rope_parameters == scaling | {"rope_theta": 5000.0}
+
+
+@pytest.mark.parametrize(
+    ("model_type", "overrides"),
+    [("qwen2", {"attention_dropout": 0.5}), ("qwen3_moe", {"output_router_logits": True, "router_aux_loss_coef": 1})],
+)
+def test_overrides_apply_to_a_pretrained_model(tmp_path: Path, model_type: str, overrides: dict[str, Any]) -> None:
+    config = override_pretrained(tmp_path, model_type, overrides)
+    assert {name: getattr(config, name) for name in overrides} == overrides
+    assert config.num_attention_heads == 4, "other fields come from config.json"
+
+
+def test_sliding_window_override_updates_layer_types(tmp_path: Path) -> None:
+    overrides = {"use_sliding_window": True, "sliding_window": 16, "max_window_layers": 1}
+    assert override_pretrained(tmp_path, "qwen2", overrides).layer_types == ["full_attention", "sliding_attention"]
+
+
+@pytest.mark.parametrize(
+    ("model_type", "overrides", "message"),
+    [
+        ("qwen2", {"model_type": "llama"}, "model_type is qwen2 in .* and llama in training.model"),
+        ("qwen2", {"atention_dropout": 0.5}, "atention_dropout is 0.5, but qwen2 has no such field"),
+        ("qwen2", {"attention_dropout": "x"}, "transformers rejects {'attention_dropout': 'x'}"),
+        ("qwen2", {"sliding_window": 16}, "sliding_window is 16, but transformers resets it to None"),
+        ("qwen2", {"attention_dropout": 0.5, "intermediate_size": 8}, "intermediate_size is 8, but the pretrained"),
+        ("qwen2", {"tie_word_embeddings": True}, "tie_word_embeddings is True, but the pretrained"),
+        ("gpt2", {"rope_theta": 9}, "rope_theta is 9, but gpt2 has no configurable rotary"),
+        ("gemma3_text", {"rope_theta": 9}, "rope_theta is 9, but gemma3_text configures RoPE per layer type"),
+    ],
+)
+def test_unusable_overrides_are_rejected_by_name(
+    tmp_path: Path, model_type: str, overrides: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        override_pretrained(tmp_path, model_type, overrides)
+
+
+def test_routing_must_match_the_pretrained_model(tmp_path: Path) -> None:
+    transformers_config(Model.model_validate(LIKE_V2_LITE), 64).save_pretrained(tmp_path)
+    model = Model.model_validate(LIKE_V2_LITE | {"routing": "Sigmoid", "pretrained": str(tmp_path)})
+    with pytest.raises(ConfigurationError, match=r"training.model.routing is Sigmoid, .* has deepseek_v2"):
+        transformers_config(model, 64, tmp_path)

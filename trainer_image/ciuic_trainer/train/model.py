@@ -18,8 +18,9 @@ from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
-from ciuic_api.architecture import Architecture, Model, Routing
+from ciuic_api.architecture import MODEL_TYPES, Architecture, Model, Routing
 
+from .config_overrides import apply_overrides
 from .errors import ConfigurationError
 
 EXPERT_PATHS = ("grouped_mm", "eager")
@@ -82,30 +83,46 @@ def _has_position_table(config: Any) -> bool:
     return any("wpe" in name or "position" in name for name in names)
 
 
-def _pretrained_config(model: Model, place: Path) -> Any:
+def _pretrained_config(model: Model, path: Path) -> Any:
+    """Load the pretrained config.json and apply the fields of `training.model.config` on top of it."""
     try:
-        config = AutoConfig.from_pretrained(place, local_files_only=True)
+        config = AutoConfig.from_pretrained(path, local_files_only=True)
+        stored, _ = config.get_config_dict(path, local_files_only=True)
     except (OSError, ValueError) as error:
         raise ConfigurationError(
-            f"training.model.pretrained: {model.pretrained} has no config.json that can be used: {error}"
+            f"training.model.pretrained: {model.pretrained} has no usable config.json: {error}"
         ) from error
-    for name, ours in _numbers(model).items():
-        if (theirs := getattr(config, name, ours)) != ours:
-            raise ConfigurationError(
-                f"training.model.pretrained: {name} is {theirs} in {model.pretrained}/config.json and {ours} in"
-                " training.model; make them equal"
-            )
+    _require_same_architecture(model, config)
+    if model.config is not None:
+        overrides = _with_fractions(model.config.model_dump())
+        config = apply_overrides(config, stored, overrides)
     config.use_cache, config.pad_token_id = False, None
     if isinstance(config, DeepseekV3Config):
         config.num_mtp_layers = 0
     return config
 
 
-def _numbers(model: Model) -> dict[str, Any]:
-    """By their names in config.json: what the job says of the model."""
-    if model.config is None:
-        return _deepseek_fields(model.architecture())
-    return model.config.model_dump(include={"vocab_size", "hidden_size", "num_hidden_layers"})
+def _require_same_architecture(model: Model, config: Any) -> None:
+    """Raise ConfigurationError if the job's model type or sizes differ from the pretrained `config`."""
+    if model.config is not None:
+        expected = model.config.model_dump(include={"model_type", "vocab_size", "hidden_size", "num_hidden_layers"})
+    else:
+        architecture = model.architecture()
+        expected = _deepseek_fields(architecture)
+        model_type = MODEL_TYPES[architecture.routing]
+        if config.model_type != model_type:
+            raise ConfigurationError(
+                f"training.model.routing is {architecture.routing}, which requires model_type {model_type}, but"
+                f" {model.pretrained}/config.json has {config.model_type}; change routing, or describe the model with"
+                " training.model.config"
+            )
+    for name, value in expected.items():
+        actual = getattr(config, name, value)
+        if actual != value:
+            raise ConfigurationError(
+                f"training.model.pretrained: {name} is {actual} in {model.pretrained}/config.json and {value} in"
+                " training.model; make them equal"
+            )
 
 
 def _deepseek_fields(model: Architecture) -> dict[str, Any]:
