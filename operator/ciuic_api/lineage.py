@@ -5,6 +5,7 @@ current one; what an ancestor wrote beyond the step at which its successor forke
 """
 
 from collections.abc import Iterable, Sequence
+from typing import Self
 
 import msgspec
 
@@ -17,6 +18,14 @@ class CheckpointId(msgspec.Struct, frozen=True, order=True):
 
     def __str__(self) -> str:
         return f"{self.step}.a{self.attempt}"
+
+    @classmethod
+    def parse(cls, text: str) -> Self | None:
+        """Parse a checkpoint name such as `120.a3`. Return None if `text` has another form."""
+        step, _, attempt = text.partition(".a")
+        if not step.isdecimal() or not attempt.isdecimal():
+            return None
+        return cls(int(step), int(attempt))
 
 
 class Skip(msgspec.Struct, frozen=True, kw_only=True):

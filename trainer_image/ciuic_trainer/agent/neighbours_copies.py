@@ -27,7 +27,7 @@ from . import memory
 from .launch import Launch
 from .neighbours_reading import CHECKSUM, DUE, SCHEME, read_shard
 from .off_loop import in_thread
-from .records import Damaged, parse_checkpoint
+from .records import Damaged
 from .store import Unreachable
 from .window import Abandoned
 
@@ -100,7 +100,7 @@ class Copies:
     async def give(self, request: web.Request) -> web.StreamResponse:
         if not self.knows(request):
             return web.Response(status=403)
-        checkpoint = parse_checkpoint(request.match_info["checkpoint"])
+        checkpoint = CheckpointId.parse(request.match_info["checkpoint"])
         tier = {**self._kept, **self._own}.get(int(request.match_info["rank"]))
         if tier is None or checkpoint is None:
             return web.Response(status=404)

@@ -58,14 +58,6 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
     return manifest
 
 
-def parse_checkpoint(name: str) -> CheckpointId | None:
-    """`120.a3`, as keys have it; None for what is no checkpoint's name."""
-    step, separator, attempt = name.partition(".a")
-    if not separator or not step.isdecimal() or not attempt.isdecimal():
-        return None
-    return CheckpointId(int(step), int(attempt))
-
-
 def merged(recorded: Iterable[Attempt], told: Iterable[Attempt]) -> list[Attempt]:
     """The links that S3 has and those that the operator knows, which are written down first."""
     links = {link.attempt: link for link in recorded} | {link.attempt: link for link in told}

@@ -26,7 +26,6 @@ from .records import (
     Manifest,
     ShardRecord,
     merged,
-    parse_checkpoint,
     read_manifest,
 )
 from .retention import find_abandoned, find_expired, find_incomplete
@@ -146,7 +145,7 @@ class RunStore:
     def checkpoints(self) -> list[CheckpointId]:
         """Those that have a manifest."""
         names = [_name(entry.key).removesuffix(".json") for entry in self._store.list(self._key("manifests/"))]
-        return [checkpoint for name in names if (checkpoint := parse_checkpoint(name)) is not None]
+        return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
 
     def manifest(self, checkpoint: CheckpointId) -> Manifest:
         """Raises Damaged or Missing."""
@@ -274,7 +273,7 @@ class RunStore:
         may be writing still. Likewise uploads that were broken off."""
         attempts, found = merged(self.attempts(), lineage), {*self._with_shards(), *self.checkpoints()}
         for upload in self._store.unfinished(self._key("steps/")):
-            checkpoint = parse_checkpoint(upload.key.split("/")[-2])
+            checkpoint = CheckpointId.parse(upload.key.split("/")[-2])
             if upload.begun < before and checkpoint is not None and checkpoint.attempt < tip and may_delete():
                 self._store.abort(upload)
         for checkpoint in find_abandoned(found, tip, attempts):
@@ -287,7 +286,7 @@ class RunStore:
         return max((checkpoint.attempt for checkpoint in self._with_shards()), default=0)
 
     def _with_shards(self) -> list[CheckpointId]:
-        found = [parse_checkpoint(name) for name in self._store.folders(self._key("steps/"))]
+        found = [CheckpointId.parse(name) for name in self._store.folders(self._key("steps/"))]
         return [checkpoint for checkpoint in found if checkpoint is not None]
 
     def _objects(self, checkpoint: CheckpointId) -> list[Listed]:

@@ -19,7 +19,7 @@ from tqdm import tqdm
 
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.training import Training
-from ciuic_trainer.agent.records import Manifest, parse_checkpoint
+from ciuic_trainer.agent.records import Manifest
 from ciuic_trainer.agent.store import StoreError
 from ciuic_trainer.shared.shard_format import Shard, ShardFormatError, parse
 
@@ -97,7 +97,7 @@ def _bar(what: str, size_bytes: int) -> "tqdm[None]":
 
 
 def _checkpoint(text: str) -> CheckpointId:
-    checkpoint = parse_checkpoint(text)
+    checkpoint = CheckpointId.parse(text)
     if checkpoint is None:
         raise argparse.ArgumentTypeError(f"{text!r} names no checkpoint; write STEP.aATTEMPT, as in 1000.a1")
     return checkpoint

@@ -147,7 +147,7 @@ class RankEnv:
             memory_tier_dir=Path(text(MEMORY_TIER_DIR)),
             memory_tier_bytes=number(MEMORY_TIER_BYTES),
             training_file=Path(environ[TRAINING_FILE]) if TRAINING_FILE in environ else None,
-            restore=parse_checkpoint(environ[RESTORE]) if RESTORE in environ else None,
+            restore=_read_restore(environ),
             skips=parse_skips(environ.get(SKIPS, "[]")),
             checkpoint_every_steps=number(CHECKPOINT_EVERY_STEPS),
             memory_every_steps=number(MEMORY_EVERY_STEPS),
@@ -161,12 +161,13 @@ class RankEnv:
         )
 
 
-def parse_checkpoint(text: str) -> CheckpointId:
-    """The inverse of `str(CheckpointId)`: `120.a3`."""
-    step, separator, attempt = text.partition(".a")
-    if not separator or not step.isdecimal() or not attempt.isdecimal():
-        raise RankEnvError(f"{text!r} does not name a checkpoint: expected <step>.a<attempt>")
-    return CheckpointId(int(step), int(attempt))
+def _read_restore(environ: Mapping[str, str]) -> CheckpointId | None:
+    if RESTORE not in environ:
+        return None
+    checkpoint = CheckpointId.parse(environ[RESTORE])
+    if checkpoint is None:
+        raise RankEnvError(f"{RESTORE}={environ[RESTORE]!r} does not name a checkpoint: expected <step>.a<attempt>")
+    return checkpoint
 
 
 def parse_skips(text: str) -> tuple[Skip, ...]:
