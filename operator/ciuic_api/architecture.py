@@ -5,7 +5,7 @@ Read by the trainer, the manifests and the CRD.
 
 import enum
 from dataclasses import asdict, dataclass, replace
-from typing import Annotated, Any, NamedTuple, Self
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 from pydantic.alias_generators import to_camel
@@ -384,9 +384,3 @@ class Model(Schema):
             largest_weight=max(embeddings, layer_parameters),
             layer_outputs=_DENSE_OUTPUTS * config.hidden_size,
         )
-
-    def complete(self) -> Self:
-        """With every size written down, so that two that build the same model are equal."""
-        if self.config is not None:
-            return self
-        return self.model_copy(update={"preset": None, **asdict(self.architecture())})

@@ -1,56 +1,112 @@
-"""What must be equal for a checkpoint to fit a job, as one line of JSON that manifests keep. Used by planner and agent."""
+"""The compatibility key: the settings that must be equal for a job to resume from a checkpoint, as one line of JSON.
+
+The key is a storage format. Its names follow Hugging Face's config.json and must not change when API fields are renamed. Write a
+new setting into the key only if it differs from its default, so that existing checkpoints stay valid. The data is not part of the
+key: the trainer compares it by digest.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:  # the agent does without pydantic
+if TYPE_CHECKING:  # The agent must not import pydantic.
+    from .architecture import Architecture, Model
     from .training import Training
 
-NAMED = 3
-VALUE_CHARACTERS = 60
-ABSENT = object()
-FREE = ("biasUpdateRate", "parameters")
-"""Of the model, and no matter to a checkpoint: a rate, and a count that may be rounded up."""
+KEY_VERSION = 1
+_MAX_DIFFERENCES = 3
+_MAX_VALUE_CHARACTERS = 60
+_UNSET = object()
 
 
 def contract(training: "Training") -> str:
-    """Model, data and order of samples. The world size is free."""
-    model = training.model.complete().to_json()
-    fixed = {
-        "training": {
-            "model": {name: value for name, value in model.items() if name not in FREE},
-            "data": training.data.paths(),
-            "sequenceLength": training.sequence_length,
-            "seed": training.seed,
-        },
+    """Return the compatibility key of a job. It does not depend on the world size."""
+    key = {
+        "version": KEY_VERSION,
+        "model": _encode_model(training.model),
+        "sequence_length": training.sequence_length,
+        "seed": training.seed,
     }
-    return json.dumps(fixed, sort_keys=True, separators=(",", ":"))
+    return json.dumps(key, sort_keys=True, separators=(",", ":"))
 
 
-def difference(theirs: str, ours: str) -> str:
-    """`training.seed is 42 there and 43 here`, for the first fields that differ; empty when checkpoints fit."""
-    if theirs == ours:
+def difference(stored_key: str, job_key: str) -> str:
+    """Describe the first settings in which two keys differ. Return an empty string if they are compatible."""
+    if stored_key == job_key:
         return ""
     try:
-        there, here = (dict(_flat(json.loads(text))) for text in (theirs, ours))
-    except ValueError:
-        return f"{_shown(theirs)} there can not be read"
-    names = [name for name in sorted({*there, *here}) if there.get(name, ABSENT) != here.get(name, ABSENT)]
-    told = [
-        f"{name} is {_shown(there.get(name, ABSENT))} there and {_shown(here.get(name, ABSENT))} here"
-        for name in names[:NAMED]
-    ]
-    return "; ".join(told) + (f"; and {len(names) - NAMED} more" if len(names) > NAMED else "")
+        stored, current = (dict(_flatten(parse_key(key))) for key in (stored_key, job_key))
+    except ValueError as error:
+        return str(error)
+    messages = []
+    for name in sorted({*stored, *current}):
+        old, new = stored.get(name, _UNSET), current.get(name, _UNSET)
+        if old != new:
+            messages.append(f"{name} is {_format_value(old)} in the checkpoint and {_format_value(new)} in this job")
+    if len(messages) > _MAX_DIFFERENCES:
+        messages[_MAX_DIFFERENCES:] = [f"and {len(messages) - _MAX_DIFFERENCES} more"]
+    return "; ".join(messages)
 
 
-def _flat(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
-    if not isinstance(value, Mapping):
-        yield name, value
-        return
-    for key, one in value.items():
-        yield from _flat(one, f"{name}.{key}" if name else key)
+def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
+    """Return the sizes of a DeepSeek model under their config.json names."""
+    return {
+        "vocab_size": architecture.vocabulary_size,
+        "hidden_size": architecture.hidden_size,
+        "intermediate_size": architecture.dense_size,
+        "moe_intermediate_size": architecture.expert_size,
+        "num_hidden_layers": architecture.layers,
+        "num_attention_heads": architecture.attention_heads,
+        "n_shared_experts": architecture.shared_experts,
+        "n_routed_experts": architecture.routed_experts,
+        "num_experts_per_tok": architecture.experts_per_token,
+        "n_group": architecture.expert_groups,
+        "topk_group": architecture.top_groups,
+        "routed_scaling_factor": architecture.routed_scale,
+        "first_k_dense_replace": architecture.dense_layers,
+        "q_lora_rank": architecture.query_rank or None,
+        "kv_lora_rank": architecture.key_value_rank,
+        "qk_rope_head_dim": architecture.query_rope_size,
+        "qk_nope_head_dim": architecture.query_nope_size,
+        "v_head_dim": architecture.value_size,
+    }
 
 
-def _shown(value: object) -> str:
-    return "not set" if value is ABSENT else json.dumps(value)[:VALUE_CHARACTERS]
+def _encode_model(model: "Model") -> dict[str, Any]:
+    encoded: dict[str, Any]
+    if model.config is None:
+        architecture = model.architecture()
+        encoded = encode_sizes(architecture) | {"scoring_func": architecture.routing.lower()}
+    else:
+        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
+    if model.pretrained is not None:
+        encoded["pretrained"] = model.pretrained
+    return encoded
+
+
+def parse_key(key: str) -> dict[str, Any]:
+    """Parse a compatibility key. Raises ValueError if it is malformed or has an unsupported version."""
+    try:
+        parsed: dict[str, Any] = json.loads(key)
+        version = parsed["version"]
+    except (ValueError, KeyError, TypeError, RecursionError):
+        raise ValueError(f"the compatibility key {_format_value(key)} is malformed") from None
+    if version != KEY_VERSION:
+        raise ValueError(
+            f"the compatibility key has version {_format_value(version)}, but this release supports version {KEY_VERSION}"
+        )
+    return parsed
+
+
+def _flatten(key: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    pending = list(key.items())
+    while pending:
+        path, value = pending.pop()
+        if isinstance(value, Mapping):
+            pending += [(f"{path}.{name}", child) for name, child in value.items()]
+        else:
+            yield path, value
+
+
+def _format_value(value: object) -> str:
+    return "not set" if value is _UNSET else json.dumps(value)[:_MAX_VALUE_CHARACTERS]

@@ -31,10 +31,10 @@ class CheckpointId(msgspec.Struct, frozen=True, order=True):
 class Skip(msgspec.Struct, frozen=True, kw_only=True):
     """Samples on which the model went wrong: whoever starts from an older checkpoint leaves them out."""
 
-    first: int
+    first: int = msgspec.field(name="start")
     end: int
     """Places in the order of the samples: [first, end)."""
-    rate_factor: float = 1.0
+    rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
     """On the learning rate, from the restored step on."""
 
 
@@ -44,7 +44,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     parent: int | None = None
     restored: CheckpointId | None = None
-    skips: tuple[Skip, ...] = ()
+    skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
     """What the attempt was told to leave out, and the checkpoint that it restored does not know."""
 
 

@@ -44,6 +44,8 @@ def _same_data() -> dict[str, str]:
 
 
 def _afterwards(dotted: str) -> str:
+    if dotted == DATA:
+        return "with another checkpoint.run, unless the same data has only moved"
     if dotted in NOT_RESUMED:
         return "with another checkpoint.run: checkpoints fit one model, data and seed"
     if dotted in ("checkpoint.path", "checkpoint.run"):
@@ -52,7 +54,7 @@ def _afterwards(dotted: str) -> str:
 
 
 DATA = "training.data.path"
-NOT_RESUMED = (DATA, *(f"training.{name}" for name in FIXED_FIELDS))
+NOT_RESUMED = tuple(f"training.{name}" for name in FIXED_FIELDS)
 """Checkpoints of a training with another value do not fit: `ciuic_api.contract`."""
 
 FIXED = (

@@ -70,7 +70,7 @@ class Data(Schema):
         return tuple(source.weight for source in self.all_sources())
 
     def paths(self) -> list[str]:
-        """What checkpoints fit."""
+        """Return the path of each data source."""
         return [source.path for source in self.all_sources()]
 
 

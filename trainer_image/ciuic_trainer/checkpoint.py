@@ -47,7 +47,7 @@ from .train.state import (
     snapshot,
 )
 
-OTHERS = f"{BUFFER}others of the script"
+OTHERS = f"{BUFFER}user state"
 """What is not the engine's, in the format of torch.save. The name of no buffer has blanks."""
 
 
@@ -118,7 +118,7 @@ class _Script:
     def _snapshot(self, step: int, engine: Any, others: Sequence[Stateful]) -> Snapshot:
         train = TrainState(step=step)
         if engine is not None:
-            kept = snapshot(engine, train, self._device, facts={})
+            kept = snapshot(engine, train, self._device, run=None)
         else:
             generators, rng = random_generators(self._device)
             digests = dict.fromkeys(PARTITIONED, 0)
@@ -126,28 +126,28 @@ class _Script:
                 generators, {"train": msgspec.to_builtins(train), "layout": [], "rng": rng, "digests": digests}
             )
         file = io.BytesIO()
-        torch.save({"groups": _rates(engine), "others": [one.state_dict() for one in others]}, file)
+        torch.save({"param_groups": _rates(engine), "state_dicts": [one.state_dict() for one in others]}, file)
         return Snapshot({**kept.tensors, OTHERS: torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}, kept.state)
 
     def _restore(self, shard: Shard, engine: Any, others: Sequence[Stateful]) -> None:
         if OTHERS not in shard.specs:
             raise RestoreError("the checkpoint is the built-in trainer's; choose another checkpoint.run")
         saved = torch.load(io.BytesIO(shard.data(OTHERS)), map_location="cpu", weights_only=True)
-        if (bool(shard.state["layout"]), len(saved["others"])) != (engine is not None, len(others)):
+        if (bool(shard.state["layout"]), len(saved["state_dicts"])) != (engine is not None, len(others)):
             raise RestoreError(
-                f"the checkpoint has {len(saved['others'])} objects {'and an' if shard.state['layout'] else 'without'} engine;"
+                f"the checkpoint has {len(saved['state_dicts'])} objects {'and an' if shard.state['layout'] else 'without'} engine;"
                 " give `load` what was given to `save`, or choose another checkpoint.run"
             )
         if engine is not None:
             kept = {name: spec for name, spec in shard.specs.items() if name != OTHERS}
             engine.optimizer.checkpoint_event_prologue()  # small parameters are whole on every rank, and old
-            restore(replace(shard, specs=kept), engine, self._device, facts={})
+            restore(replace(shard, specs=kept), engine, self._device, run=None)
             engine.optimizer.checkpoint_event_epilogue()
-            for group, rates in zip(engine.optimizer.param_groups, saved["groups"], strict=True):
+            for group, rates in zip(engine.optimizer.param_groups, saved["param_groups"], strict=True):
                 group.update(rates)
         elif shard.state["rng"]:  # those of another world were of other ranks
             restore_random_generators(shard, self._device)
-        for one, state in zip(others, saved["others"], strict=True):
+        for one, state in zip(others, saved["state_dicts"], strict=True):
             one.load_state_dict(state)
 
     def _skipped(self, step: int, reason: str, message: str) -> None:

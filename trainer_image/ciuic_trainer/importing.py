@@ -11,7 +11,6 @@ import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pydantic
@@ -32,7 +31,7 @@ from ciuic_trainer.export.errors import ExportError
 from ciuic_trainer.export.run_options import add_run_options, open_run
 from ciuic_trainer.shared.partitions import Layout, places
 from ciuic_trainer.shared.resharding import PARTITIONED
-from ciuic_trainer.shared.shard_format import ShardIdentity, layout
+from ciuic_trainer.shared.shard_format import RunMetadata, ShardIdentity, layout
 from ciuic_trainer.train.data import read_manifest
 from ciuic_trainer.train.digest import Piece, digest
 from ciuic_trainer.train.errors import TrainerError
@@ -79,10 +78,12 @@ def take_over(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     if run.attempts() or run.checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
-    facts = {"contract": fits, "data": data, "sequence_length": training.sequence_length}
+    metadata = RunMetadata(
+        compatibility_key=fits, data_digest=data, sequence_length=training.tokens_of_sample(), data_paths=tuple(paths)
+    )
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
-        _upload(run, _shard(saved, rank, facts), identity)
+        _upload(run, _shard(saved, rank, metadata), identity)
     run.commit(checkpoint, [Attempt(attempt=ATTEMPT)])
     return checkpoint, saved.world_size
 
@@ -124,11 +125,11 @@ def _require_model(groups: Layout, training: Training) -> None:
         )
 
 
-def _shard(saved: DeepSpeedCheckpoint, rank: int, facts: dict[str, Any]) -> Snapshot:
+def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snapshot:
     """What the trainer would have saved of this rank."""
     tensors, scaler = saved.tensors(rank), saved.loss_scaler()
     state = {
-        "facts": facts,
+        "run": msgspec.to_builtins(metadata),
         "train": msgspec.to_builtins(TrainState(step=saved.steps, skipped_steps=saved.skipped_steps)),
         "engine": {
             "global_steps": saved.steps,

@@ -45,6 +45,13 @@ def test_a_manifest_that_can_not_be_read_is_said(s3: Gateway, run: RunStore, tex
     assert len(seen.refused) == 1 and seen.refused[0].startswith("20.a1: its manifest")
 
 
+def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gateway, run: RunStore) -> None:
+    save(run, 10, FIRST)
+    file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": 2}')
+    seen = look(s3, run)
+    assert seen.store is StoreState.REFUSED and "manifest version 2" in seen.message
+
+
 def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: RunStore) -> None:
     new = save(run, 10, FIRST)
     for name in ("manifests/notes.txt", "manifests/x.a1.json", "attempts/readme", "attempts/old.json"):

@@ -13,7 +13,7 @@ from ciuic_api.contract import contract
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.training import Training
 from ciuic_trainer.agent.records import Manifest
-from ciuic_trainer.export.__main__ import training_of
+from ciuic_trainer.export.__main__ import read_model
 from ciuic_trainer.export.assemble import Tensor, Weights, _as_on_the_hub
 from ciuic_trainer.export.folder import INDEX, has_single_experts, write_config, write_weights
 from ciuic_trainer.shared.shard_format import parse
@@ -91,7 +91,7 @@ def test_the_model_is_known_from_the_manifest() -> None:
     }
     training = Training.model_validate(fields)
     manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, contract=contract(training), shards=())
-    assert contract(training_of(manifest)) == contract(training)
+    assert read_model(manifest).architecture() == training.model.architecture()
 
 
 def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path:
     training = Training.model_validate({"steps": 9, "sequenceLength": 32, "model": model})
     transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
     manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, contract=contract(training), shards=())
-    assert transformers_config(training_of(manifest).model, 32, tmp_path).hidden_size == 16
+    assert transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 
 def test_vllm_is_told_how_experts_are_chosen(tmp_path: Path) -> None:

@@ -263,7 +263,7 @@ def other_value(shard: memoryview) -> None:
     ("altered", "text", "sentence"),
     [
         (other_value, None, "parameters or optimizer state differ from what was saved, though the checksum holds"),
-        (None, "Other words.\n" * 5000, "the checkpoint was made with another data: "),
+        (None, "Other words.\n" * 5000, "the checkpoint is incompatible: the digest of training.data is "),
     ],
     ids=["a moment is another", "the data at the same place are others"],
 )

@@ -285,7 +285,7 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.CONTRACT_DIFFERS,
-        lambda p: p.status.state is State.FAILED and '"other" there can not be read' in p.message,
+        lambda p: p.status.state is State.FAILED and '"other" is malformed' in p.message,
     ),
     Row(
         "a check failed in a pod",

@@ -1,5 +1,8 @@
 """Which checkpoints fit a job, and what is said of those that do not."""
 
+import pytest
+
+from ciuic_api.architecture import SIZES, Model, Routing
 from ciuic_api.contract import contract, difference
 from ciuic_api.schema import without_nulls
 from ciuic_api.training import Training
@@ -16,8 +19,10 @@ def test_what_may_change_changes_nothing() -> None:
 
 
 def test_what_differs_is_named_with_both_values() -> None:
-    assert difference(of(seed=43), OURS) == "training.seed is 43 there and 42 here"
-    assert difference(of(model={"layers": 4}), OURS) == "training.model.layers is 4 there and 3 here"
+    assert difference(of(seed=43), OURS) == "seed is 43 in the checkpoint and 42 in this job"
+    assert (
+        difference(of(model={"layers": 4}), OURS) == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
+    )
 
 
 def test_null_is_a_value_in_config_json() -> None:
@@ -31,14 +36,36 @@ def test_null_is_a_value_in_config_json() -> None:
     sent = Training.model_validate({"steps": 1, "model": written}).to_json()
     assert sent["model"]["config"] == written["config"] == without_nulls(written)["config"]
     told = difference(of(model=written), of(model=left_out))
-    assert told == "training.model.config.sliding_window is null there and not set here"
+    assert told == "model.config.sliding_window is null in the checkpoint and not set in this job"
 
 
 def test_many_differences_are_counted() -> None:
     told = difference(of(seed=1, model={"layers": 4, "hiddenSize": 128, "vocabularySize": 512}), OURS)
-    assert told.count(" there and ") == 3 and told.endswith("; and 1 more")
+    assert told.count(" in the checkpoint and ") == 3 and told.endswith("; and 1 more")
 
 
 def test_what_can_not_be_read_fits_nothing() -> None:
-    assert difference("5ab0", OURS) == '"5ab0" there can not be read'
+    assert difference("5ab0", OURS) == 'the compatibility key "5ab0" is malformed'
     assert difference("[1]", OURS) != "" and difference("", OURS) != ""
+
+
+def test_key_does_not_depend_on_the_data_location() -> None:
+    assert of(data={"path": "s3://another-bucket/tokens"}) == OURS
+
+
+def test_new_model_field_with_a_default_does_not_change_the_key() -> None:
+    class ExtendedModel(Model):
+        added: int = 1
+
+    assert contract(Training(steps=100, model=ExtendedModel())) == OURS
+
+
+@pytest.mark.parametrize("name", SIZES)
+def test_every_architecture_field_changes_the_key(name: str) -> None:
+    default = getattr(Model().architecture(), name)
+    value = Routing.SOFTMAX if default is Routing.SIGMOID else default * 2
+    assert difference(of(model={name: value}), OURS)
+
+
+def test_unsupported_key_version_is_reported() -> None:
+    assert "has version 2, but this release supports version 1" in difference('{"version":2}', OURS)

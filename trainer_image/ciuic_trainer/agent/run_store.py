@@ -25,6 +25,7 @@ from .records import (
     Damaged,
     Manifest,
     ShardRecord,
+    UnsupportedVersion,
     merged,
     read_manifest,
 )
@@ -148,9 +149,12 @@ class RunStore:
         return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
 
     def manifest(self, checkpoint: CheckpointId) -> Manifest:
-        """Raises Damaged or Missing."""
+        """Read the manifest of a checkpoint. Raises Damaged, Missing, or Refused if its version is unsupported."""
         data, _ = self._store.get(self._key("manifests", f"{checkpoint}.json"))
-        return read_manifest(data, checkpoint)
+        try:
+            return read_manifest(data, checkpoint)
+        except UnsupportedVersion as error:
+            raise Refused(str(error)) from error
 
     def check_present(self, manifest: Manifest) -> None:
         """Raises Damaged when a shard is not there with its size: as far as a listing can tell."""

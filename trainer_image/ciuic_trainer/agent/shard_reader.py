@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ciuic_trainer.shared.resharding import PARTITIONED, Piece, header, nearest, plan
 from ciuic_trainer.shared.shard_format import Head, ShardFormatError, head
 
-from .records import BLOCK_BYTES, Damaged, Manifest
+from .records import Damaged, Manifest
 from .store import Store
 
 logger = logging.getLogger(__name__)
@@ -55,6 +55,11 @@ class ShardReader:
         shard = header(made, rank, world_size, heads)
         return Content(shard.total_bytes, self._joined(shard.header, made.pieces, heads, at))
 
+    def read_header(self, rank: int) -> Head:
+        """Read only the header of a rank's shard. Raises Damaged or Missing."""
+        heads, _ = self._heads([rank])
+        return heads[rank]
+
     def _heads(self, sources: Sequence[int]) -> tuple[dict[int, Head], dict[int, tuple[int, memoryview]]]:
         """Of some shards, and the last block that was read of each for it."""
         heads, at = {}, {}
@@ -77,12 +82,12 @@ class ShardReader:
     ) -> Generator[memoryview, None, None]:
         """Of each shard the pieces come in the order in which they lie there: no block is read twice."""
         yield memoryview(begin)
-        blocks = dict.fromkeys(block for piece in pieces for block, _ in _lies(piece, heads))
+        blocks = dict.fromkeys(block for piece in pieces for block, _ in _lies(piece, heads, self.manifest))
         coming = self._read([block for block in blocks if at[block.source][0] != block.number])
         for piece in pieces:
             if piece.source is None:
                 yield memoryview(bytes(piece.size_bytes))
-            for (source, number), part in _lies(piece, heads):
+            for (source, number), part in _lies(piece, heads, self.manifest):
                 if at[source][0] != number:
                     _, block = next(coming)
                     at[source] = number, block
@@ -107,12 +112,13 @@ class ShardReader:
         return (len(data), zlib.crc32(data)) == (len(record.block(block.number)), record.crc32s[block.number])
 
 
-def _lies(piece: Piece, heads: Mapping[int, Head]) -> Iterator[tuple[_Block, slice]]:
+def _lies(piece: Piece, heads: Mapping[int, Head], manifest: Manifest) -> Iterator[tuple[_Block, slice]]:
     """In which blocks of its shard, and where there."""
     if piece.source is None:
         return
+    block_bytes = manifest.shards[piece.source].block_size_bytes
     start = heads[piece.source].size_bytes + piece.start
     end = start + piece.size_bytes
-    for number in range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES)):
-        before = number * BLOCK_BYTES
-        yield _Block(piece.source, number), slice(max(start - before, 0), min(end - before, BLOCK_BYTES))
+    for number in range(start // block_bytes, -(-end // block_bytes)):
+        before = number * block_bytes
+        yield _Block(piece.source, number), slice(max(start - before, 0), min(end - before, block_bytes))

@@ -6,25 +6,26 @@ Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 """
 
 import argparse
-import json
 import mmap
 import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from tqdm import tqdm
 
+from ciuic_api.architecture import Model, Routing
+from ciuic_api.contract import parse_key
 from ciuic_api.lineage import CheckpointId
-from ciuic_api.training import Training
 from ciuic_trainer.agent.records import Manifest
 from ciuic_trainer.agent.store import StoreError
 from ciuic_trainer.shared.shard_format import Shard, ShardFormatError, parse
 
 from .assemble import Weights
-from .download import chosen, download
+from .download import chosen, download, read_run_metadata
 from .errors import ExportError
 from .folder import has_single_experts, write_config, write_tokenizer, write_weights
 from .run_options import add_run_options, config_of_weights, open_run
@@ -48,12 +49,13 @@ def export(options: argparse.Namespace) -> None:
         raise ExportError(f"{folder} exists; name a folder that does not")
     run = open_run(options, world_size=1, contract="")
     manifest = chosen(run, options.checkpoint)
-    training = training_of(manifest)
+    model = read_model(manifest)
+    metadata = read_run_metadata(run, manifest)
     folder.parent.mkdir(parents=True, exist_ok=True)
     made = Path(tempfile.mkdtemp(prefix=f".{folder.name}-", dir=folder.parent))
     try:
         end_token = (
-            None if options.no_tokenizer else write_tokenizer(made, options.data or Path(training.data.paths()[0]))
+            None if options.no_tokenizer else write_tokenizer(made, options.data or Path(metadata.data_paths[0]))
         )
         with tempfile.TemporaryDirectory(dir=made) as scratch:
             file = Path(scratch) / "parameters"
@@ -62,10 +64,10 @@ def export(options: argparse.Namespace) -> None:
             weights = Weights(shard)
             dtype = DTYPES[options.dtype]
             with _bar("write", weights.parameters() * dtype.itemsize) as bar:
-                tensors = weights.each(dtype, single_experts=has_single_experts(training.model))
+                tensors = weights.each(dtype, single_experts=has_single_experts(model))
                 written = write_weights(made, tensors, bar.update)
-            began_with = config_of_weights(options, training.model.pretrained, Path(scratch))
-            write_config(made, training.model, shard.state["facts"]["sequence_length"], began_with, dtype, end_token)
+            began_with = config_of_weights(options, model.pretrained, Path(scratch))
+            write_config(made, model, metadata.sequence_length, began_with, dtype, end_token)
         made.chmod(0o755)
         made.rename(folder)
     except BaseException:
@@ -77,14 +79,41 @@ def export(options: argparse.Namespace) -> None:
     )
 
 
-def training_of(manifest: Manifest) -> Training:
-    """As far as the contract tells it."""
+def read_model(manifest: Manifest) -> Model:
+    """Return the model that the checkpoint's compatibility key describes. Raises ExportError."""
     try:
-        fixed = json.loads(manifest.contract)["training"]
-        data = {"sources": [{"path": path} for path in fixed["data"]]}
-        return Training.model_validate({**fixed, "data": data, "steps": 1})
+        return _decode_model(parse_key(manifest.contract)["model"])
     except (ValueError, KeyError) as error:
-        raise ExportError(f"checkpoint {manifest.checkpoint} is of another version of the trainer: {error}") from error
+        raise ExportError(
+            f"checkpoint {manifest.checkpoint} was not written by this version of the built-in trainer: {error}"
+        ) from error
+
+
+def _decode_model(stored: dict[str, Any]) -> Model:
+    if "config" in stored:
+        return Model(config=stored["config"], pretrained=stored.get("pretrained"))
+    return Model(
+        vocabulary_size=stored["vocab_size"],
+        hidden_size=stored["hidden_size"],
+        dense_size=stored["intermediate_size"],
+        expert_size=stored["moe_intermediate_size"],
+        layers=stored["num_hidden_layers"],
+        attention_heads=stored["num_attention_heads"],
+        shared_experts=stored["n_shared_experts"],
+        routed_experts=stored["n_routed_experts"],
+        experts_per_token=stored["num_experts_per_tok"],
+        expert_groups=stored["n_group"],
+        top_groups=stored["topk_group"],
+        routed_scale=stored["routed_scaling_factor"],
+        dense_layers=stored["first_k_dense_replace"],
+        query_rank=stored["q_lora_rank"] or 0,
+        key_value_rank=stored["kv_lora_rank"],
+        query_rope_size=stored["qk_rope_head_dim"],
+        query_nope_size=stored["qk_nope_head_dim"],
+        value_size=stored["v_head_dim"],
+        routing=Routing(stored["scoring_func"].capitalize()),
+        pretrained=stored.get("pretrained"),
+    )
 
 
 def _open(file: Path) -> Shard:

@@ -3,12 +3,14 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 from tqdm import tqdm
 
 from ciuic_api.lineage import CheckpointId, on_lineage
 from ciuic_trainer.agent.records import Damaged, Manifest
 from ciuic_trainer.agent.run_store import RunStore
 from ciuic_trainer.agent.store import Missing
+from ciuic_trainer.shared.shard_format import RunMetadata, convert_strictly
 
 from .errors import ExportError
 
@@ -32,6 +34,16 @@ def chosen(run: RunStore, wanted: CheckpointId | None) -> Manifest:
         return run.manifest(wanted)
     except (Damaged, Missing) as error:
         raise ExportError(f"checkpoint {wanted} can not be used: {error}; choose another with --checkpoint") from error
+
+
+def read_run_metadata(run: RunStore, manifest: Manifest) -> RunMetadata:
+    """Read the run's metadata from the header of the first shard. Raises ExportError."""
+    try:
+        return convert_strictly(run.reader(manifest).read_header(0).state.get("run"), RunMetadata)
+    except (Damaged, Missing, msgspec.ValidationError) as error:
+        raise ExportError(
+            f"checkpoint {manifest.checkpoint} can not be used: {error}; choose another with --checkpoint"
+        ) from error
 
 
 def download(run: RunStore, manifest: Manifest, file: Path, bar: Callable[[int], "tqdm[None]"]) -> None:

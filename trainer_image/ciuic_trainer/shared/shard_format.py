@@ -9,7 +9,9 @@ import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from ciuic_api.lineage import CheckpointId
 
@@ -26,6 +28,9 @@ ITEM_BYTES = {
 """Element types by their safetensors names."""
 
 
+Stored = TypeVar("Stored", bound=msgspec.Struct)
+
+
 class ShardFormatError(ValueError):
     """These bytes are not a shard of ours."""
 
@@ -35,6 +40,17 @@ class ShardIdentity:
     checkpoint: CheckpointId
     rank: int
     world_size: int
+
+
+class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes the run that wrote a shard. The built-in trainer stores it as `state["run"]`."""
+
+    compatibility_key: str
+    data_digest: str
+    sequence_length: int
+    """Tokens per sample, with `auto` resolved."""
+    data_paths: tuple[str, ...]
+    """Where an export looks for the tokenizer by default. The paths are never compared, so the data may move."""
 
 
 @dataclass(frozen=True)
@@ -163,3 +179,27 @@ def parse(payload: memoryview) -> Shard:
     if found.total_bytes != payload.nbytes:
         raise ShardFormatError(f"the header describes {found.total_bytes} bytes, the shard has {payload.nbytes}")
     return Shard(found.identity, found.state, found.specs, found.offsets, payload)
+
+
+def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:
+    """Convert stored JSON values to `struct_type` without falling back to field defaults.
+
+    Raises msgspec.ValidationError if a field at any depth is missing, unknown or of the wrong type.
+    """
+    value = msgspec.convert(stored, struct_type)
+    _require_same_fields(stored, msgspec.to_builtins(value), "$")
+    return value
+
+
+def _require_same_fields(stored: Any, expected: Any, path: str) -> None:
+    if isinstance(expected, dict):
+        problems = [f"missing field `{path}.{name}`" for name in expected if name not in stored]
+        problems += [f"unknown field `{path}.{name}`" for name in stored if name not in expected]
+        if problems:
+            raise msgspec.ValidationError(", ".join(problems))
+        for name, value in expected.items():
+            _require_same_fields(stored[name], value, f"{path}.{name}")
+    elif isinstance(expected, list | tuple):
+        for index, item in enumerate(expected):
+            if isinstance(item, dict):
+                _require_same_fields(stored[index], item, f"{path}[{index}]")

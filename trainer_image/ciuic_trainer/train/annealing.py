@@ -20,7 +20,7 @@ class Annealing(msgspec.Struct, frozen=True, kw_only=True):
     loss_count: int = 0
     previous_mean: float | None = None
     """Of the window before."""
-    flat_windows: int = 0
+    flat_windows: int = msgspec.field(default=0, name="plateau_windows")
     """In a row, until now."""
 
 

@@ -9,6 +9,7 @@ from ciuic_api.training import Training
 from ciuic_trainer.shared.messages import Record, Sender
 from ciuic_trainer.shared.progress import Phase, ProgressWriter
 from ciuic_trainer.shared.rank_env import RankEnv
+from ciuic_trainer.shared.shard_format import RunMetadata
 
 from .agreement import require
 from .copying import Copying
@@ -27,7 +28,7 @@ class Checkpoints:
         training: Training,
         engine: Any,
         device: Device,
-        facts: dict[str, Any],
+        run: RunMetadata,
         sender: Sender,
         progress: ProgressWriter,
         log: Log,
@@ -36,17 +37,17 @@ class Checkpoints:
         self._env = env
         self._engine = engine
         self._device = device
-        self._facts = facts
+        self._run = run
         self._sender = sender
         self._log = log
         self._copying = Copying(env, device.torch, sender, self._say, partial(progress.within, Phase.CHECKPOINT))
-        self._copying.prepare(snapshot(engine, TrainState(), device, facts))
+        self._copying.prepare(snapshot(engine, TrainState(), device, run))
 
     def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
         """And whether the random generators came back: those of another world size do not."""
         started = time.monotonic()
         with self._copying.read(checkpoint) as shard:
-            train = restore(shard, self._engine, self._device, self._facts)
+            train = restore(shard, self._engine, self._device, self._run)
             has_generators = bool(shard.state["rng"])
         if train.step != checkpoint.step:
             raise RestoreError(f"checkpoint {checkpoint} holds the state of step {train.step}")
@@ -68,7 +69,7 @@ class Checkpoints:
             return
         if copy.persist:
             note_best(train, CheckpointId(train.step, self._env.attempt))
-        state = snapshot(self._engine, train, self._device, self._facts)
+        state = snapshot(self._engine, train, self._device, self._run)
         size_bytes = self._copying.write(copy, train.step, state)
         self._log.record(
             "checkpoint",

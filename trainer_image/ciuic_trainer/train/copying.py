@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.distributed
@@ -22,12 +22,12 @@ from ciuic_api.protocol import RestoreFailure
 from ciuic_trainer.shared.memory_tier import MemoryTier, Reservation
 from ciuic_trainer.shared.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic_trainer.shared.rank_env import RankEnv
-from ciuic_trainer.shared.shard_format import Shard, ShardIdentity, ShardLayout, layout, parse
+from ciuic_trainer.shared.shard_format import RunMetadata, Shard, ShardIdentity, ShardLayout, layout, parse
 
 from .background import Background
 from .errors import DamagedError, RestoreError
 from .mapped import Mapped
-from .state import Snapshot
+from .state import Snapshot, load_section
 
 _POLL_SECONDS = 0.05
 
@@ -42,12 +42,11 @@ class Copy(NamedTuple):
     """Nothing comes after it, so `write` waits until it is complete."""
 
 
-def facts_of(env: RankEnv, checkpoint: CheckpointId) -> dict[str, Any]:
-    """What a checkpoint in the memory tier says of its run. Needs no engine, and reads nothing else of it."""
+def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
+    """Read the run's metadata from the header of a checkpoint in the memory tier."""
     pinned, _ = MemoryTier(env.memory_tier_dir, env.rank, env.world_size).pin(checkpoint)
     with pinned:
-        facts: dict[str, Any] = parse(pinned.payload()).state["facts"]
-        return facts
+        return load_section(parse(pinned.payload()), "run", RunMetadata)
 
 
 class Copying:

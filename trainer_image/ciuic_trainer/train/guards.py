@@ -66,9 +66,9 @@ class Verdict(enum.StrEnum):
 class Start(msgspec.Struct, frozen=True, kw_only=True):
     """Of a step."""
 
-    completed: int = 0
+    completed: int = msgspec.field(default=0, name="completed_steps")
     """Steps before it."""
-    place: int = 0
+    place: int = msgspec.field(default=0, name="cursor")
     """Of its first sample in their order."""
     micro_steps: int = 1
 
@@ -77,37 +77,37 @@ class Rate(msgspec.Struct, frozen=True, kw_only=True):
     """What bad steps have made of the learning rate."""
 
     factor: float = 1.0
-    changed_at: int = 0
+    changed_at: int = msgspec.field(default=0, name="changed_at_step")
     last_bad_step: int | None = None
 
 
 class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[float, ...] = ()
-    norms: tuple[float, ...] = ()
+    norms: tuple[float, ...] = msgspec.field(default=(), name="gradient_norms")
     """Both of the last steps that were finite. Spikes are among them: what has become usual is no spike any more."""
-    newest: Start = Start()
+    newest: Start = msgspec.field(default=Start(), name="latest_step")
     """Of the newest step, overflows left out: many of them may come between the damage and the first bad step."""
-    damaged_in_a_row: int = 0
+    damaged_in_a_row: int = msgspec.field(default=0, name="consecutive_bad_steps")
     """Steps that speak of damaged weights."""
-    suspect: Start = Start()
+    suspect: Start = msgspec.field(default=Start(), name="suspect_step")
     """Of the step before the first of those: its update may have done the damage."""
-    previous: Start = Start()
+    previous: Start = msgspec.field(default=Start(), name="previous_step")
     """Of the step before the newest."""
-    innocent: Start = Start()
+    innocent: Start = msgspec.field(default=Start(), name="last_good_step")
     """Of the step before the suspect one, on whose samples a damaged model is worse than it was."""
-    rate_before: Rate = Rate()
+    rate_before: Rate = msgspec.field(default=Rate(), name="lr_before_bad_steps")
     """As it was before the first of those."""
     last_bad_step: int | None = None
     """A spike, or one of those above."""
-    rate_factor: float = 1.0
-    rate_changed_at: int = 0
-    blacklist: tuple[int, ...] = ()
+    rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
+    rate_changed_at: int = msgspec.field(default=0, name="lr_changed_at_step")
+    blacklist: tuple[int, ...] = msgspec.field(default=(), name="excluded_samples")
     """Samples, sorted."""
     bad_rank: int | None = None
     """That had all bad samples of the newest step, if one had."""
     bad_rank_steps: int = 0
     """For how many steps in a row it was this one."""
-    skips: tuple[Skip, ...] = ()
+    skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
     """Places that are left out since the job went back, as far as they are ahead."""
 
 

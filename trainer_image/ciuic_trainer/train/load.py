@@ -36,7 +36,7 @@ class LoadState(msgspec.Struct, frozen=True, kw_only=True):
 
     factor: float = 1.0
     """On gradientAccumulation, which may be another one after the job was suspended."""
-    idle_in_a_row: int = 0
+    idle_in_a_row: int = msgspec.field(default=0, name="consecutive_idle_steps")
 
 
 def after(state: LoadState, load: Load) -> LoadState:

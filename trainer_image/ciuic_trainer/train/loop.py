@@ -24,6 +24,7 @@ from ciuic_api.training import Training
 from ciuic_trainer.shared.messages import Record, Sender
 from ciuic_trainer.shared.progress import Phase, ProgressWriter
 from ciuic_trainer.shared.rank_env import RankEnv
+from ciuic_trainer.shared.shard_format import RunMetadata
 
 from . import documents
 from .agreement import require
@@ -114,11 +115,16 @@ def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) 
         engine, gate, own_work, balance, samples, divided, training, env, device, progress, stop_requested
     )
     evaluation = Evaluation(held_out, training.seed, training.eval.batches, training.samples_at_once(), env, device)
-    facts = {"contract": env.contract or contract(training), "data": digest(sources), "sequence_length": length}
+    run = RunMetadata(
+        compatibility_key=env.contract or contract(training),
+        data_digest=digest(sources),
+        sequence_length=length,
+        data_paths=tuple(training.data.paths()),
+    )
     watch = Watch(stepper, sender, log)
     usage = Usage(training, precision.dtype, device, env.world_size)
     profiler = Profiler(training.profile, env, device, sender, progress, log)
-    checkpoints = Checkpoints(env, training, engine, device, facts, sender, progress, log)
+    checkpoints = Checkpoints(env, training, engine, device, run, sender, progress, log)
 
     loads = None
     if training.accumulation.prometheus is not None and env.rank == 0:
@@ -146,7 +152,7 @@ def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) 
         precision=precision.name,
         peak_flops=usage.peak_flops,
         experts=engine.module.config._experts_implementation,
-        data=facts["data"],
+        data=run.data_digest,
         samples_of_ranks=divided,
         parameters_digest=f"{whole(digests(engine), device.torch)['parameters']:016x}",
         seconds=round(time.monotonic() - started, 3),

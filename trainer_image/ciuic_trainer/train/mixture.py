@@ -16,9 +16,9 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
     """Kept in checkpoints."""
 
     weights: tuple[int, ...] = (1,)
-    since: int = 0
+    since: int = msgspec.field(default=0, name="start_cursor")
     """The place from which on they hold."""
-    taken: tuple[int, ...] = (0,)
+    taken: tuple[int, ...] = msgspec.field(default=(0,), name="consumed_per_source")
     """Samples of each source before it."""
 
     def locate(self, place: int) -> tuple[int, int]:

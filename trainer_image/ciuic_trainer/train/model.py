@@ -19,6 +19,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
 from ciuic_api.architecture import MODEL_TYPES, Architecture, Model, Routing
+from ciuic_api.contract import encode_sizes
 
 from .config_overrides import apply_overrides
 from .errors import ConfigurationError
@@ -126,27 +127,7 @@ def _require_same_architecture(model: Model, config: Any) -> None:
 
 
 def _deepseek_fields(model: Architecture) -> dict[str, Any]:
-    return {
-        "vocab_size": model.vocabulary_size,
-        "hidden_size": model.hidden_size,
-        "intermediate_size": model.dense_size,
-        "moe_intermediate_size": model.expert_size,
-        "num_hidden_layers": model.layers,
-        "num_attention_heads": model.attention_heads,
-        "num_key_value_heads": model.attention_heads,
-        "n_shared_experts": model.shared_experts,
-        "n_routed_experts": model.routed_experts,
-        "num_experts_per_tok": model.experts_per_token,
-        "n_group": model.expert_groups,
-        "topk_group": model.top_groups,
-        "routed_scaling_factor": model.routed_scale,
-        "first_k_dense_replace": model.dense_layers,
-        "q_lora_rank": model.query_rank or None,
-        "kv_lora_rank": model.key_value_rank,
-        "qk_rope_head_dim": model.query_rope_size,
-        "qk_nope_head_dim": model.query_nope_size,
-        "v_head_dim": model.value_size,
-    }
+    return encode_sizes(model) | {"num_key_value_heads": model.attention_heads}
 
 
 def _deepseek_config(model: Architecture, sequence_length: int) -> Any:

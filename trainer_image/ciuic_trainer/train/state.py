@@ -18,9 +18,10 @@ import msgspec
 import numpy as np
 import torch
 
+from ciuic_api.contract import difference
 from ciuic_api.lineage import CheckpointId
 from ciuic_trainer.shared.partitions import Layout, places
-from ciuic_trainer.shared.shard_format import Shard, TensorSpec
+from ciuic_trainer.shared.shard_format import RunMetadata, Shard, Stored, TensorSpec, convert_strictly
 
 from .annealing import Annealing
 from .device import Device
@@ -43,7 +44,11 @@ DTYPES = {
 
 
 class TrainState(msgspec.Struct, kw_only=True):
-    """What the loop itself remembers from step to step."""
+    """The training loop's state between two steps.
+
+    The encoded field names of this struct and the structs in it are part of the checkpoint format. To rename an attribute, keep
+    its stored name with `msgspec.field(name=...)`.
+    """
 
     step: int = 0
     """Completed optimizer steps, skipped ones included."""
@@ -52,9 +57,9 @@ class TrainState(msgspec.Struct, kw_only=True):
     samples_per_step: int = 0
     """As the job has it, before anything accumulates more or less."""
     skipped_steps: int = 0
-    evaluated_at: int | None = None
+    evaluated_at: int | None = msgspec.field(default=None, name="last_eval_step")
     eval_loss: float | None = None
-    held_out_samples: int = 0
+    held_out_samples: int = msgspec.field(default=0, name="eval_samples")
     """That the losses below are of; 0: not known."""
     best_eval_loss: float | None = None
     best_eval_step: int | None = None
@@ -62,8 +67,8 @@ class TrainState(msgspec.Struct, kw_only=True):
     """Of those that went to S3 right after an evaluation, the one with the lowest loss: it stays there."""
     best_checkpoint_loss: float | None = None
     mixture: Mixture = Mixture()
-    annealing: Annealing = Annealing()
-    load: LoadState = LoadState()
+    annealing: Annealing = msgspec.field(default=Annealing(), name="reduce_on_plateau")
+    load: LoadState = msgspec.field(default=LoadState(), name="dynamic_accumulation")
     guard: GuardState = GuardState()
 
 
@@ -84,12 +89,12 @@ class Snapshot:
         return self.raw(spec).cpu().numpy().data
 
 
-def snapshot(engine: Any, train: TrainState, device: Device, facts: Mapping[str, Any]) -> Snapshot:
-    """`facts` (contract, data digest, ...) must be equal when the shard is restored."""
+def snapshot(engine: Any, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
+    """Collect this rank's state for a checkpoint. `run` is None for a custom script."""
     optimizer = engine.optimizer
     rng_tensors, rng_state = random_generators(device)
     state = {
-        "facts": dict(facts),
+        "run": msgspec.to_builtins(run),
         "train": msgspec.to_builtins(train),
         "engine": {name: getattr(engine, name) for name in ENGINE_COUNTERS},
         "optimizer_step": _optimizer_step(optimizer),
@@ -101,10 +106,12 @@ def snapshot(engine: Any, train: TrainState, device: Device, facts: Mapping[str,
     return Snapshot({**_tensors(engine), **rng_tensors}, state)
 
 
-def restore(shard: Shard, engine: Any, device: Device, facts: Mapping[str, Any]) -> TrainState:
+def restore(shard: Shard, engine: Any, device: Device, run: RunMetadata | None) -> TrainState:
     """The inverse of `snapshot`. Raises RestoreError when the shard is not of this job, or did not come back whole."""
     state = shard.state
-    _require_equal(facts, state["facts"])
+    if run is not None:
+        _require_compatible(load_section(shard, "run", RunMetadata), run)
+    train = load_section(shard, "train", TrainState)
     optimizer = engine.optimizer
     optimizer._partition_all_parameters()  # what a forward pass before has left gathered would stay as it is
     ours = buffers(engine)
@@ -129,7 +136,7 @@ def restore(shard: Shard, engine: Any, device: Device, facts: Mapping[str, Any])
         if came == saved:  # only the others tell their agents, so that no sound node is blamed
             raise PeerDamagedError("the part of another rank differs from what was saved")
         raise DamagedError("parameters or optimizer state differ from what was saved, though the checksum holds")
-    return msgspec.convert(state["train"], TrainState)
+    return train
 
 
 def finite(engine: Any) -> bool:
@@ -263,10 +270,26 @@ def set_loss_scale(scaler: Any, saved: Mapping[str, Any]) -> None:
             setattr(scaler, name, value)
 
 
-def _require_equal(ours: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
-    for name, value in ours.items():
-        if saved.get(name) != value:
-            raise RestoreError(
-                f"the checkpoint was made with another {name}: {saved.get(name)!r}, now {value!r};"
-                " a changed model, data set, sequence length or seed needs a new checkpoint.run"
-            )
+def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:
+    """Load one section of a shard's JSON state. Raises RestoreError if a field is missing, unknown or invalid."""
+    try:
+        return convert_strictly(shard.state.get(name), struct_type)
+    except msgspec.ValidationError as error:
+        raise RestoreError(
+            f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error}; use the image and command that"
+            " wrote it, or choose another checkpoint.run"
+        ) from error
+
+
+def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
+    problem = difference(saved.compatibility_key, current.compatibility_key)
+    for name, old, new in (
+        ("the digest of training.data", saved.data_digest, current.data_digest),
+        ("the sequence length", saved.sequence_length, current.sequence_length),
+    ):
+        if not problem and old != new:
+            problem = f"{name} is {old} in the checkpoint and {new} in this job"
+    if problem:
+        raise RestoreError(
+            f"the checkpoint is incompatible: {problem}; undo the change or choose another checkpoint.run"
+        )
