@@ -76,7 +76,7 @@ def deepspeed_saves_too(folder: Path) -> None:
         ours(self, train, final=final, stopping=stopping)
         for _ in range(ROUNDS if final else 0):
             began = time.monotonic()
-            self._engine.save_checkpoint(str(folder))
+            self._engine.wrapped.save_checkpoint(str(folder))
             self._log.record("deepspeed-save", milliseconds=1000 * (time.monotonic() - began))
 
     checkpoints.__init__, checkpoints.save = begin_with_used_buffers, save
@@ -89,7 +89,7 @@ def deepspeed_loads_too(folder: Path) -> None:
     def restore(self: Any, checkpoint: CheckpointId) -> Any:
         for _ in range(ROUNDS):
             began = time.monotonic()
-            self._engine.load_checkpoint(str(folder))
+            self._engine.wrapped.load_checkpoint(str(folder))
             self._log.record("deepspeed-load", milliseconds=1000 * (time.monotonic() - began))
             state = ours(self, checkpoint)
         return state

@@ -114,7 +114,7 @@ def ciuic(training: Training, file: Path, gate: Gate) -> None:
 
     def build(*arguments: Any) -> Any:
         engine = build_engine(*arguments)
-        gate.show(engine)
+        gate.show(engine.wrapped)
         return engine
 
     def tell(log: Any, step: int, steps: int, count: int, rates: Any, result: Any, *more: Any) -> None:

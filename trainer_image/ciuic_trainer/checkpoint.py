@@ -34,12 +34,12 @@ from .shared.rank_env import ATTEMPT, RankEnv
 from .shared.resharding import BUFFER, PARTITIONED
 from .shared.shard_format import Shard
 from .train.copying import Copying
+from .train.deepspeed_adapter import Engine, is_engine
 from .train.device import Device, vendor_of
 from .train.errors import RestoreError, TrainerError
 from .train.state import (
     Snapshot,
     TrainState,
-    create_moments,
     finite,
     random_generators,
     restore,
@@ -92,7 +92,7 @@ class _Script:
         engine, others = _sorted(objects)
         with progress.phase("restore"):
             if engine is not None:
-                create_moments(engine.optimizer)
+                engine.create_adam_state()
             _require_readable(others)
             self._copying.prepare(self._snapshot(0, engine, others), growth_bytes=_moments_to_come(others))
             if self._env.restore is None:
@@ -109,13 +109,15 @@ class _Script:
         if stopping and not final:
             sys.exit(STOPPED_EXIT_CODE)
 
-    def _copy(self, step: int, engine: Any, others: Sequence[Stateful], *, final: bool, stopping: bool) -> None:
+    def _copy(
+        self, step: int, engine: Engine | None, others: Sequence[Stateful], *, final: bool, stopping: bool
+    ) -> None:
         if engine is not None and not self._copying.all(finite(engine)):
             raise TrainerError(f"step {step}: parameters or moments are not finite; no checkpoint is made of them")
         if copy := self._copying.reserve(step, final=final, stopping=stopping):
             self._copying.write(copy, step, self._snapshot(step, engine, others))
 
-    def _snapshot(self, step: int, engine: Any, others: Sequence[Stateful]) -> Snapshot:
+    def _snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
         train = TrainState(step=step)
         if engine is not None:
             kept = snapshot(engine, train, self._device, run=None)
@@ -129,7 +131,7 @@ class _Script:
         torch.save({"param_groups": _rates(engine), "state_dicts": [one.state_dict() for one in others]}, file)
         return Snapshot({**kept.tensors, OTHERS: torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}, kept.state)
 
-    def _restore(self, shard: Shard, engine: Any, others: Sequence[Stateful]) -> None:
+    def _restore(self, shard: Shard, engine: Engine | None, others: Sequence[Stateful]) -> None:
         if OTHERS not in shard.specs:
             raise RestoreError("the checkpoint is the built-in trainer's; choose another checkpoint.run")
         saved = torch.load(io.BytesIO(shard.data(OTHERS)), map_location="cpu", weights_only=True)
@@ -140,10 +142,9 @@ class _Script:
             )
         if engine is not None:
             kept = {name: spec for name, spec in shard.specs.items() if name != OTHERS}
-            engine.optimizer.checkpoint_event_prologue()  # small parameters are whole on every rank, and old
-            restore(replace(shard, specs=kept), engine, self._device, run=None)
-            engine.optimizer.checkpoint_event_epilogue()
-            for group, rates in zip(engine.optimizer.param_groups, saved["param_groups"], strict=True):
+            with engine.release_persistent_parameters():
+                restore(replace(shard, specs=kept), engine, self._device, run=None)
+            for group, rates in zip(engine.param_groups, saved["param_groups"], strict=True):
                 group.update(rates)
         elif shard.state["rng"]:  # those of another world were of other ranks
             restore_random_generators(shard, self._device)
@@ -179,23 +180,24 @@ def _script() -> _Script | None:
     return _Script(env) if env is not None and (env.checkpoint_every_steps or env.memory_every_steps) else None
 
 
-def _sorted(objects: Sequence[Stateful]) -> tuple[Any, list[Stateful]]:
+def _sorted(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stateful]]:
     """The DeepSpeed engine, if there is one, and the rest, its scheduler of the learning rate included."""
-    engines: list[Any] = [one for one in objects if hasattr(one, "zero_optimization_stage")]
+    engines = [one for one in objects if is_engine(one)]
     if not engines:
         return None, list(objects)
-    (engine,) = engines
-    if engine.zero_optimization_stage() != 3:
-        raise TrainerError(f"the engine has ZeRO stage {engine.zero_optimization_stage()}; only stage 3 can be kept")
-    if not isinstance(engine.optimizer.optimizer, torch.optim.Adam):
-        kind = type(engine.optimizer.optimizer).__name__
+    (wrapped,) = engines
+    engine = Engine(wrapped)
+    if engine.zero_stage != 3:
+        raise TrainerError(f"the engine has ZeRO stage {engine.zero_stage}; only stage 3 can be kept")
+    if not isinstance(engine.base_optimizer, torch.optim.Adam):
+        kind = type(engine.base_optimizer).__name__
         raise TrainerError(
             f"the engine's optimizer is {kind}; give it torch.optim.AdamW or Adam, whose state can be kept:"
             ' in the configuration of DeepSpeed with "torch_adam": true in the params of its optimizer'
         )
-    others = [one for one in objects if one is not engine]
+    others = [one for one in objects if one is not wrapped]
     scheduler = engine.lr_scheduler  # out of the configuration, or given to `initialize`: `engine.step` moves it
-    if hasattr(scheduler, "state_dict") and all(one is not scheduler for one in others):
+    if scheduler is not None and hasattr(scheduler, "state_dict") and all(one is not scheduler for one in others):
         others.append(scheduler)
     return engine, others
 
@@ -228,7 +230,7 @@ def _require_readable(others: Sequence[Stateful]) -> None:
             ) from error
 
 
-def _rates(engine: Any) -> list[dict[str, Any]]:
+def _rates(engine: Engine | None) -> list[dict[str, Any]]:
     """The settings of the engine's parameter groups: schedulers of the learning rate go on from them."""
-    groups = engine.optimizer.param_groups if engine is not None else []
+    groups = engine.param_groups if engine is not None else []
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]

@@ -33,10 +33,11 @@ from ciuic_trainer.shared.partitions import Layout, places
 from ciuic_trainer.shared.resharding import PARTITIONED
 from ciuic_trainer.shared.shard_format import RunMetadata, ShardIdentity, layout
 from ciuic_trainer.train.data import read_manifest
+from ciuic_trainer.train.deepspeed_adapter import get_scaler_state
 from ciuic_trainer.train.digest import Piece, digest
 from ciuic_trainer.train.errors import TrainerError
 from ciuic_trainer.train.model import build_model, transformers_config
-from ciuic_trainer.train.state import Snapshot, TrainState, loss_scale
+from ciuic_trainer.train.state import Snapshot, TrainState
 
 ATTEMPT = 1
 
@@ -138,7 +139,7 @@ def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snap
             "skipped_steps": saved.skipped_steps,
         },
         "optimizer_step": saved.optimizer_step(),
-        "loss_scale": loss_scale(scaler) if scaler else {},
+        "loss_scale": get_scaler_state(scaler) if scaler else {},
         "layout": saved.layout,
         "rng": None,
         "digests": _digests(tensors, saved.layout, rank, saved.world_size),

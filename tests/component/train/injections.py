@@ -128,7 +128,7 @@ def print_clipped_norms() -> None:
         import torch.distributed
 
         engine = build(training, *arguments)
-        optimizer, squares = engine.optimizer, []
+        optimizer, squares = engine.wrapped.optimizer, []
         clip, flats = optimizer.unscale_and_clip_grads, optimizer.fp32_partitioned_groups_flat
 
         def clipped(number: int, norm: Any) -> None:
@@ -198,7 +198,7 @@ def _weight(stepper: Any) -> Iterator[None]:
 @contextmanager
 def _large_weights(stepper: Any) -> Iterator[None]:
     """Finite, and useless."""
-    stepper.engine.optimizer.fp32_partitioned_groups_flat[0].data.mul_(30)
+    stepper.engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data.mul_(30)
     stepper.engine.module.get_parameter(POISONED_PARAMETER).ds_tensor.data.mul_(30)
     yield
 
@@ -224,7 +224,7 @@ def _chaos(what: Chaos) -> Any:
 
 def _poison_weight(engine: Any, rank: int) -> None:
     if rank == 1:
-        engine.optimizer.fp32_partitioned_groups_flat[0].data[0] = float("nan")
+        engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data[0] = float("nan")
         engine.module.get_parameter(POISONED_PARAMETER).ds_tensor.data[0] = float("nan")
 
 

@@ -42,7 +42,7 @@ def print_state_bytes() -> None:
     """STATE BYTES: of everything that stays from step to step."""
 
     def look(engine: Any) -> None:
-        optimizer = engine.optimizer
+        optimizer = engine.wrapped.optimizer
         flats = optimizer.fp32_partitioned_groups_flat
         moments = [optimizer.optimizer.state[flat][moment] for flat in flats for moment in ("exp_avg", "exp_avg_sq")]
         buckets = [bucket.buffer for bucket in optimizer.ipg_buckets.values() if bucket.buffer is not None]

@@ -40,7 +40,7 @@ def compare_with_one_process() -> None:
     original = Stepper.make
 
     def make(self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, judge: Judge) -> StepResult:
-        update = self.engine.step
+        update = self.engine.wrapped.step
 
         def compared() -> None:
             parameters = dict(self.engine.module.named_parameters())
@@ -68,11 +68,11 @@ def compare_with_one_process() -> None:
                 print("\nGRADIENTS", json.dumps([cursor, micro_steps, largest, apart]), flush=True)
             update()
 
-        self.engine.step = compared
+        self.engine.wrapped.step = compared
         try:
             return original(self, order, cursor, micro_steps, judge)
         finally:
-            self.engine.step = update
+            self.engine.wrapped.step = update
 
     Stepper.make = make  # type: ignore[method-assign]
 

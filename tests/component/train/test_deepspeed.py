@@ -42,7 +42,8 @@ def print_engine() -> None:
     def build_engine(*arguments: Any) -> Any:
         from deepspeed.utils import z3_leaf_module
 
-        engine = build(*arguments)
+        adapter = build(*arguments)
+        engine = adapter.wrapped
 
         def place(offload: Any) -> str | None:
             return str(getattr(offload.device, "value", offload.device)) if offload else None
@@ -71,7 +72,7 @@ def print_engine() -> None:
             ),
             flush=True,
         )
-        return engine
+        return adapter
 
     loop.build_engine = build_engine
 
@@ -196,7 +197,7 @@ def scales_after_a_change() -> list[float]:
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
 
-    from ciuic_trainer.train.state import loss_scale, set_loss_scale
+    from ciuic_trainer.train.deepspeed_adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         found = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}
@@ -210,7 +211,7 @@ def scales_after_a_change() -> list[float]:
     scales = []
     for before in scalers(7):
         for after in scalers(16):
-            set_loss_scale(after, loss_scale(before))
+            set_scaler_state(after, get_scaler_state(before))
             scales.append(float(after.loss_scale))
     return scales
 

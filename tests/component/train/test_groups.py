@@ -56,3 +56,15 @@ def warmups() -> dict[str, float]:
 def test_layers_warm_up_for_longer_the_later_they_are(context: ForkServerContext) -> None:
     norms = {f"layers.{number}.norm": 10.0 * (number + 1) for number in range(3)}
     assert call(context, warmups) == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
+
+
+def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
+    from ciuic_trainer.train.groups import layers_of
+
+    paths = [
+        "transformer.wte.weight",
+        "transformer.h.0.ln_1.bias",
+        "transformer.h.2.mlp.experts.7.up",
+        "lm_head.weight",
+    ]
+    assert list(layers_of(paths, 3).values()) == [1, 1, 3, 3]

@@ -35,7 +35,7 @@ def save_with_deepspeed(folder: Path) -> None:
 
     def save(self: Checkpoints, *arguments: object, **options: object) -> None:
         original(self, *arguments, **options)  # type: ignore[arg-type]
-        self._engine.save_checkpoint(str(folder))
+        self._engine.wrapped.save_checkpoint(str(folder))
 
     Checkpoints.save = save  # type: ignore[method-assign]
 
@@ -49,7 +49,7 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
     from ciuic_trainer.train.checkpoint import Checkpoints
 
     def train(self: Checkpoints, *_: object, **__: object) -> None:
-        ours = self._engine.module
+        ours = self._engine.wrapped.module
         model = type(ours)(ours.config)
         sizes = {"train_micro_batch_size_per_gpu": 1, "gradient_clipping": 1.0}
         adamw = {"optimizer": {"type": "AdamW", "params": {"lr": 1e-3, "torch_adam": True}}}

@@ -24,7 +24,7 @@ FP16 = {"enabled": True, "initial_scale_power": 22}
 """The loss scale has found its way before the checkpoint."""
 MAY_DIFFER = {
     r"env|sender|log|progress": "which attempt it is, and what it has told",
-    r"began|started|seconds|speed|result\.data_seconds|own_work\._(spans|steps)|engine\.tput_timer": "how long things took",
+    r"began|started|seconds|speed|result\.data_seconds|own_work\._(spans|steps)|engine\.wrapped\.tput_timer": "how long things took",
     r"router|tokens": "what the loop recorded last of the experts",
     r".*\._torchdynamo_wrapper_id": "the address of a function",
     r".*\.(applied_pre_backward_ref_cnt|post_backward_callback_graph_task_id)": "backward passes of this process",
@@ -54,7 +54,7 @@ def test_a_restored_rank_holds_what_one_does_that_went_on(
             assert applied[RESTORED + 1], "else nothing would show in the weights"
     for rank in range(running.world_size):
         went_on, restored = states(tmp_path, 1, rank), states(tmp_path, 2, rank)
-        assert {"state.step", "engine.optimizer.loss_scaler.cur_scale"} <= went_on.keys()
+        assert {"state.step", "engine._zero.loss_scaler.cur_scale"} <= went_on.keys()
         assert any(path.endswith(".exp_avg") for path in went_on)
         other = [path for path in sorted({*went_on, *restored}) if went_on.get(path) != restored.get(path)]
         lines = "\n".join(f"{path}: {went_on.get(path)}, restored {restored.get(path)}" for path in other)

@@ -5,7 +5,6 @@ import pytest
 from ciuic_api.architecture import PRESETS, Model, Preset, Routing
 from ciuic_api.contract import contract
 from ciuic_api.training import Training
-from ciuic_trainer.train.groups import layers_of
 
 
 def test_the_largest_has_its_published_size() -> None:
@@ -23,13 +22,3 @@ def test_checkpoints_fit_a_model_that_is_written_in_another_way() -> None:
         return contract(Training.model_validate({"steps": 1, "model": model}))
 
     assert of(preset="Tiny") == of() == of(layers=3) != of(layers=4)
-
-
-def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
-    paths = [
-        "transformer.wte.weight",
-        "transformer.h.0.ln_1.bias",
-        "transformer.h.2.mlp.experts.7.up",
-        "lm_head.weight",
-    ]
-    assert list(layers_of(paths, 3).values()) == [1, 1, 3, 3]

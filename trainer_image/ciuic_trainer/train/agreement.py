@@ -7,7 +7,6 @@ rank. Where they drift apart (a flipped bit, a wrong version), the ranks would t
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 import torch
@@ -15,6 +14,7 @@ import torch.distributed
 
 from ciuic_api.training import Training
 
+from .deepspeed_adapter import Engine
 from .device import Device
 from .errors import DisagreementError
 from .state import TrainState, buffers
@@ -22,7 +22,7 @@ from .state import TrainState, buffers
 _SIGN = 1 << 63
 
 
-def require(engine: Any, train: TrainState, training: Training, device: Device) -> None:
+def require(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
     """Raises DisagreementError on every rank alike. All ranks call it together."""
     ours = {
         "configuration": _digest(training.model_dump_json().encode()),

@@ -2,7 +2,6 @@
 
 import time
 from functools import partial
-from typing import Any
 
 from ciuic_api.lineage import CheckpointId
 from ciuic_api.training import Training
@@ -13,6 +12,7 @@ from ciuic_trainer.shared.shard_format import RunMetadata
 
 from .agreement import require
 from .copying import Copying
+from .deepspeed_adapter import Engine
 from .device import Device
 from .errors import DivergedError, RestoreError
 from .evaluate import is_better
@@ -26,7 +26,7 @@ class Checkpoints:
         self,
         env: RankEnv,
         training: Training,
-        engine: Any,
+        engine: Engine,
         device: Device,
         run: RunMetadata,
         sender: Sender,

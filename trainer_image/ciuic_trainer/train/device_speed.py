@@ -6,13 +6,13 @@ are rounded, and no run could be repeated to the last bit.
 """
 
 import statistics
-from typing import Any
 
 import torch
 import torch.distributed
 
 from ciuic_api.training import Training
 
+from .deepspeed_adapter import Engine
 from .device import Device
 from .model import token_losses
 from .own_work import OwnWork
@@ -24,7 +24,7 @@ _PASSES = 9
 
 
 @torch.no_grad()
-def speeds_of_ranks(engine: Any, own_work: OwnWork, training: Training, device: Device) -> list[int]:
+def speeds_of_ranks(engine: Engine, own_work: OwnWork, training: Training, device: Device) -> list[int]:
     """From 1 to STEADY for each rank. All ranks call it together."""
     shape = training.samples_at_once(), training.tokens_of_sample() + 1
     drawn = torch.Generator().manual_seed(training.seed)

@@ -13,6 +13,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 
 from ciuic_api.architecture import Model
 
+from .deepspeed_adapter import Engine
 from .errors import ConfigurationError
 
 PROBE_TOKENS = 4
@@ -40,13 +41,13 @@ def separate(model: torch.nn.Module, end_token: int) -> None:
 
 
 @torch.no_grad()
-def require_separate(engine: Any, model: Model, end_token: int) -> None:
+def require_separate(engine: Engine, model: Model, end_token: int) -> None:
     """Raises ConfigurationError on all ranks alike where what a model says of a document depends on the one before it.
 
     Asked of the model itself, with two beginnings before one document, and again without the end token between them. Not asked
     of DeepSeek's models: a test does, and a restart need not wait for it.
     """
-    config = engine.module.config
+    config = engine.model_config
     if type(config) in (DeepseekV2Config, DeepseekV3Config):
         return
     vocabulary = model.outline().vocabulary_size

@@ -4,23 +4,27 @@ Its engine is always that of stage 3. Stages 1 and 2 are stage 3 whose weights s
 checkpoints, guards and digests are the same, and the stage may change between them.
 """
 
-import importlib
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import deepspeed
-import deepspeed.ops
 import torch
-from deepspeed.runtime import compiler
 
 from ciuic_api.deepspeed_config import Fp16, OffloadDevice
 from ciuic_api.memory_estimate import BUCKET_ELEMENTS
 from ciuic_api.training import EXPERTS_NEED_STAGE_3, Training
-from ciuic_trainer.shared.deepspeed_modules import IMPORTED_ON_FIRST_USE
 
 from . import on_disk
+from .deepspeed_adapter import (
+    Engine,
+    TensorFunction,
+    gathered_shape,
+    import_lazy_modules,
+    init_distributed,
+    relocate_optimizer_tensors,
+)
 from .device import Device
 from .errors import ConfigurationError
 from .expert_parallel import distribute_experts
@@ -30,7 +34,6 @@ from .linear_precision import compute_in_fp8, compute_in_fp32, named
 from .model import build_model, choose_expert_path, layer_classes, reset_buffers, transformers_config
 from .precision import Chosen
 from .pretrained import load
-from .state import create_moments
 from .weight_files import WeightFiles
 
 BETAS = (0.9, 0.95)
@@ -80,22 +83,20 @@ def _fp16(training: Training) -> dict[str, Any]:
 
 def build_engine(
     training: Training, device: Device, precision: Chosen, begins_with: WeightFiles | None, fresh: bool
-) -> Any:
+) -> Engine:
     """An initialised and checked engine. All ranks call it together. Not `fresh`: its weights are restored afterwards."""
-    preload()
+    import_lazy_modules()
     dtype = precision.dtype
     config = settings(training, dtype, device)
     pretrained = begins_with.config if begins_with is not None else None
     model_config = transformers_config(training.model, training.tokens_of_sample(), pretrained)
     model_config._experts_implementation = choose_expert_path(model_config, device.torch, dtype)
-    # DeepSpeed would compile a shared-memory all-reduce here that only inference uses
-    deepspeed.ops.__compatible_ops__ = {}
-    deepspeed.init_distributed(device.backend, dist_init_required=False)
+    init_distributed(device.backend)
     with deepspeed.zero.Init(config_dict_or_path=config):  # its own dtype argument is ignored where fp16 is missing
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
         # One of a single dimension begins as its class has made it, each time anew.
-        if not parameter.requires_grad and (begins_with is not None or len(parameter.ds_shape) > 1):
+        if not parameter.requires_grad and (begins_with is not None or len(gathered_shape(parameter)) > 1):
             raise ConfigurationError(
                 f"training.model: {name} is not trained, and would be in no checkpoint; take another model_type"
             )
@@ -121,31 +122,24 @@ def build_engine(
             sequence_length=training.tokens_of_sample(),
             emulate=device.is_cpu,
         )
-    weights, optimizer = (
-        offload.nvme_path if offload else None
-        for offload in ((zero.offload_param, zero.offload_optimizer) if zero else (None, None))
-    )
-    with on_disk.optimizer_goes_to(optimizer) if optimizer else nullcontext():
-        engine, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, device), config=config)
-    if weights:
-        on_disk.move_weights(engine.optimizer, weights)
-    create_moments(engine.optimizer, partial(on_disk.zeros_like, folder=optimizer) if optimizer else torch.zeros_like)
+    return _initialize_engine(model, training, device, config)
+
+
+def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
+    """Create the engine and its optimizer state. Tensors that are offloaded to NVMe move to memory-mapped files."""
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    zeros_like: TensorFunction = torch.zeros_like
+    with ExitStack() as stack:
+        if zero and zero.offload_optimizer and zero.offload_optimizer.nvme_path:
+            directory = zero.offload_optimizer.nvme_path
+            stack.enter_context(relocate_optimizer_tensors(partial(on_disk.moved, folder=directory)))
+            zeros_like = partial(on_disk.zeros_like, folder=directory)
+        wrapped, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, device), config=config)
+    engine = Engine(wrapped)
+    if zero and zero.offload_param and zero.offload_param.nvme_path:
+        engine.relocate_weights(partial(on_disk.moved, folder=zero.offload_param.nvme_path))
+    engine.create_adam_state(zeros_like)
     return engine
-
-
-def preload() -> None:
-    """Import what DeepSpeed imports on first use, so that ranks forked afterwards need not.
-
-    Stage 3 imports the Muon optimizer, used or not, and Muon's torch.compile decorators import inductor: 2 s. The trainer does
-    not use it. A script may: for one the fork server leaves them as they are.
-    """
-    original = compiler.compile
-    compiler.compile = lambda: lambda function: function
-    try:
-        for name in IMPORTED_ON_FIRST_USE:
-            importlib.import_module(name)
-    finally:
-        compiler.compile = original
 
 
 def _optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:

@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from typing import Any
 
 import torch
 import torch.distributed
@@ -10,6 +9,7 @@ import torch.distributed
 from ciuic_trainer.shared.rank_env import RankEnv
 
 from .data import TokenSplit, batch
+from .deepspeed_adapter import Engine
 from .device import Device
 from .mixture import Mixture
 from .model import token_losses
@@ -34,7 +34,7 @@ class Evaluation:
         """The first ones of its order: as many are the same."""
 
     @torch.no_grad()
-    def loss(self, engine: Any, batches: int | None = None) -> float:
+    def loss(self, engine: Engine, batches: int | None = None) -> float:
         """Nats per token, equal on all ranks, of all its batches or the first few. Changes nothing of the training state."""
         engine.eval()
         sums = torch.zeros(2, device=self._device.torch)

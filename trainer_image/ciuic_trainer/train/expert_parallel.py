@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 import torch.distributed
-from deepspeed.utils import groups
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2Experts
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts
 
+from .deepspeed_adapter import ExpertGroups, gathered_shape
 from .errors import ConfigurationError
 from .partition import RUNS
 
@@ -27,8 +27,7 @@ def distribute_experts(model: Any, size: int) -> None:
         raise ConfigurationError(
             f"training.expertParallel is {size}, which does not divide the {ranks} ranks; change one"
         )
-    groups._create_expert_and_data_parallel(size, use_data_before_expert_parallel_=True)
-    name = f"ep_size_{size}"
+    groups = ExpertGroups(size)
     for module in model.modules():
         if not isinstance(module, (DeepseekV2Experts, DeepseekV3Experts)):
             continue
@@ -37,21 +36,19 @@ def distribute_experts(model: Any, size: int) -> None:
                 f"training.expertParallel is {size}, which does not divide the {module.num_experts} experts; change one"
             )
         for weight, whole in list(module.named_parameters()):
-            if whole.ds_numel % ranks:
+            elements = gathered_shape(whole).numel()
+            if elements % ranks:
                 raise ConfigurationError(
-                    f"training.expertParallel: {weight} has {whole.ds_numel} elements, which {ranks} ranks can not share"
+                    f"training.expertParallel: {weight} has {elements} elements, which {ranks} ranks can not share"
                     " equally; take a power of two"
                 )
-            experts, *shape = whole.ds_shape
-            run: Any = torch.nn.Parameter(torch.empty(experts // size, *shape, dtype=whole.dtype, device=whole.device))
+            experts, *shape = gathered_shape(whole)
+            run = torch.nn.Parameter(torch.empty(experts // size, *shape, dtype=whole.dtype, device=whole.device))
             setattr(run, RUNS, size)
-            run.ds_zero_partition_process_group = groups._get_expert_data_parallel_group(name)
-            run.ds_zero_partition_group_name = name
-            run.ds_zero_placement_family = "autoep_expert"  # by which ZeRO-3 knows over whom to sum gradients and norms
-            whole.convert_to_zero_parameters([run])
+            groups.partition_parameter(run, like=whole)
             setattr(module, weight, run)
         module.num_experts //= size
-        module.forward = partial(_forward, module, module.forward, groups._get_expert_parallel_group(name))
+        module.forward = partial(_forward, module, module.forward, groups.expert_parallel)
     gc.collect()  # parameters of ZeRO-3 refer to themselves
 
 

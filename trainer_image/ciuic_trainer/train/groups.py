@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 from ciuic_api.learning_rate import Band, bands, learning_rate, warmup_steps
 from ciuic_api.training import Training
 
+from .deepspeed_adapter import Engine, gathered_shape
+
 _LAYER = re.compile(r"\.(\d+)\.")
 """The first number in a parameter's name is that of its layer."""
 
@@ -37,7 +39,7 @@ def parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
             chosen = [
                 parameter
                 for path, parameter in parameters.items()
-                if band.first <= layer[path] <= band.last and (len(parameter.ds_shape) > 1) == is_matrix
+                if band.first <= layer[path] <= band.last and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
             warmup = warmup_steps(training.learning_rate, band, layers)
             groups.append({"name": _name(band, name), "params": chosen, "weight_decay": decay, "warmup": warmup})
@@ -56,12 +58,12 @@ def layers_of(paths: Sequence[str], layers: int) -> dict[str, int]:
     return found
 
 
-def set_rates(engine: Any, training: Training, step: int, factor: float) -> Rates:
+def set_rates(engine: Engine, training: Training, step: int, factor: float) -> Rates:
     """`factor` is what the controllers make of the planned rate."""
-    for group in engine.optimizer.param_groups:
+    for group in engine.param_groups:
         planned = learning_rate(training.learning_rate, step, training.steps, group["warmup"])
         group["lr"] = planned * factor
-    rates = [group["lr"] for group in engine.optimizer.param_groups]
+    rates = [group["lr"] for group in engine.param_groups]
     return Rates(min(rates), max(rates))
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed
 
+from .deepspeed_adapter import gathered_shape, local_partition
 from .errors import TrainerError
 from .partition import partition, whole_shape
 
@@ -31,7 +32,7 @@ def drawn(model: Any) -> float:
 
 def is_factor(name: str, parameter: Any) -> bool:
     """Of a norm. Its class has made all of them 1, or all 0 where it adds 1 itself, and they are left so."""
-    return len(parameter.ds_shape) == 1 and not name.endswith("bias")
+    return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
 
 
 @torch.no_grad()
@@ -43,9 +44,9 @@ def initialise(model: Any, seed: int, *, lasting: bool) -> None:
     some = (some - some.mean()) / some.std() * deviation
     for name, parameter in model.named_parameters():
         start, real = partition(parameter)
-        values = parameter.ds_tensor
+        values = local_partition(parameter)
         values[real if is_factor(name, parameter) else 0 :].zero_()  # the padding behind the last element as well
-        if len(parameter.ds_shape) == 1:
+        if len(gathered_shape(parameter)) == 1:
             continue
         if not lasting:
             turned = some.roll(-start)
@@ -62,7 +63,7 @@ def initialise(model: Any, seed: int, *, lasting: bool) -> None:
 @torch.no_grad()
 def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
     """Raises TrainerError on every rank alike when a parameter is not what `initialise` should have made of it."""
-    if wrong := [name for name, parameter in model.named_parameters() if parameter.ds_tensor.dtype != dtype]:
+    if wrong := [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]:
         raise TrainerError(f"{len(wrong)} parameters are not {dtype}, {wrong[0]} among them")
     for name, buffer in model.named_buffers():
         if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
@@ -70,7 +71,7 @@ def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
     parameters = dict(model.named_parameters())
     moments = []
     for parameter in parameters.values():
-        values = parameter.ds_tensor[: partition(parameter)[1]].float()
+        values = local_partition(parameter)[: partition(parameter)[1]].float()
         moments.append(torch.stack([values.sum(), values.square().sum(), (~values.isfinite()).sum().float()]))
     sums = torch.stack(moments).to(device)
     torch.distributed.all_reduce(sums)
@@ -79,7 +80,7 @@ def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
         mean = total / size
         deviation = max(0.0, squares / size - mean**2) ** 0.5
         wanted_mean = 1.0 if is_factor(name, parameter) and mean > 0.5 else 0.0
-        wanted_deviation = drawn(model) if len(parameter.ds_shape) > 1 else 0.0
+        wanted_deviation = drawn(model) if len(gathered_shape(parameter)) > 1 else 0.0
         tolerance = wanted_deviation * (6 / size**0.5 + 0.02) + 1e-3 * wanted_mean
         if not_finite or abs(mean - wanted_mean) > tolerance or abs(deviation - wanted_deviation) > tolerance:
             raise TrainerError(

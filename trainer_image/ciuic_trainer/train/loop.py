@@ -151,7 +151,7 @@ def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) 
         parameters=parameters,
         precision=precision.name,
         peak_flops=usage.peak_flops,
-        experts=engine.module.config._experts_implementation,
+        experts=engine.model_config._experts_implementation,
         data=run.data_digest,
         samples_of_ranks=divided,
         parameters_digest=f"{whole(digests(engine), device.torch)['parameters']:016x}",

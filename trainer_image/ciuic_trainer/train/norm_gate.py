@@ -1,77 +1,55 @@
-"""A place between the norm of the gradient and the update that it belongs to, where a step can still be refused.
-
-Used by step.py. DeepSpeed computes the norm inside its step and skips the update on all ranks when the norm is invalid; the
-gate hands the norm to a judge, and an invalid one back to DeepSpeed where the judge says no.
-"""
+"""Lets the guards reject an optimizer step after the gradient norm is known and before the update is applied."""
 
 import math
 from collections.abc import Callable
-from typing import Any
 
 import torch
-from deepspeed.runtime.utils import combine_grad_norm_groups
 
+from .deepspeed_adapter import Engine
 from .guards import Verdict
 from .tensor_check import first_bad_gradient
 
-_INVALID = -1.0
-"""What DeepSpeed itself makes of a norm that is not finite."""
-
 
 class NormGate:
-    def __init__(self, engine: Any, device: torch.device) -> None:
+    """Runs optimizer steps and records the outcome of the latest one, which is the same on all ranks."""
+
+    def __init__(self, engine: Engine, device: torch.device) -> None:
         self._engine = engine
         self._device = device
-        self._norm_groups = engine.optimizer._get_norm_groups
-        engine.optimizer._get_norm_groups = self._judged
-        self._check_overflow = engine.optimizer.check_overflow
-        engine.optimizer.check_overflow = self._overflow_judged
-        engine.optimizer.loss_scaler.raise_error_at_min_scale = False  # the guards say what is wrong, and where
-        self._update_scale = engine.optimizer._update_scale
-        engine.optimizer._update_scale = self._scale_after_overflow
         self._judge: Callable[[float], Verdict] = lambda _: Verdict.GOOD
         self.norm = math.nan
-        """Of the last step's gradient, before clipping; equal on all ranks."""
+        """The gradient norm before clipping."""
         self.verdict = Verdict.GOOD
         self.bad_gradient: str | None = None
         """The first parameter whose gradient was not finite."""
+        engine.install_step_hooks(
+            accept_norm=self._check_norm,
+            on_persistent_overflow=lambda: self._check_norm(math.inf),
+            on_scale_update=self._lower_scale_after_overflow,
+        )
 
     def step(self, judge: Callable[[float], Verdict]) -> None:
-        """engine.step(), applied only where the judge finds the norm good."""
+        """Run an optimizer step. The update is applied only if `judge` accepts the gradient norm."""
         self._judge = judge
         self.verdict, self.norm, self.bad_gradient = Verdict.OVERFLOW, math.inf, None
         self._engine.step()
         if self.verdict is Verdict.OVERFLOW and (verdict := judge(1.0)) is Verdict.LOSS_NOT_FINITE:
             self.verdict = verdict
         if self.verdict is Verdict.GOOD:
-            self._update_scale(False)
-        applied = bool(self._engine.was_step_applied())
+            # DeepSpeed would raise the scale before unscaling the gradients, which would halve them.
+            self._engine.update_loss_scale(overflow=False)
+        applied = self._engine.was_step_applied()
         if applied != (self.verdict is Verdict.GOOD):
             raise RuntimeError(f"DeepSpeed {'applied' if applied else 'skipped'} a step that is {self.verdict}")
 
-    def _scale_after_overflow(self, _has_overflow: bool) -> None:
-        """DeepSpeed raises the scale before it takes it out of the gradients, which are half as large then: `step` does it
-        afterwards. And a step that the judge refuses says nothing of the scale."""
+    def _lower_scale_after_overflow(self) -> None:
+        """Lower the loss scale after a real overflow. A step that the guards rejected leaves it unchanged."""
         if self.verdict is Verdict.OVERFLOW:
-            self._update_scale(True)
+            self._engine.update_loss_scale(overflow=True)
 
-    def _overflow_judged(self) -> None:
-        """Of fp16, before the norm. An overflow under a loss scale that can not be lowered would come again and again."""
-        self._check_overflow()
-        optimizer = self._engine.optimizer
-        scaler = optimizer.loss_scaler
-        if optimizer.overflow and not (scaler.dynamic and scaler.cur_scale > scaler.min_scale):
-            self._take(math.inf)
-
-    def _judged(self) -> list[Any]:
-        optimizer = self._engine.optimizer
-        groups: list[Any] = self._norm_groups()
-        norm = combine_grad_norm_groups(groups)
-        self._take(float(norm) / optimizer.loss_scale)
-        return groups if self.verdict is Verdict.GOOD else [torch.full_like(norm, _INVALID)]
-
-    def _take(self, norm: float) -> None:
-        """While the gradients are still there."""
+    def _check_norm(self, norm: float) -> bool:
+        """Record the verdict while the gradients still exist, and return whether to apply the update."""
         self.norm, self.verdict = norm, self._judge(norm)
         if not math.isfinite(norm):
-            self.bad_gradient = first_bad_gradient(self._engine.optimizer, self._engine.module, self._device)
+            self.bad_gradient = first_bad_gradient(self._engine, self._device)
+        return self.verdict is Verdict.GOOD

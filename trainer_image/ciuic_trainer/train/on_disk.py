@@ -7,9 +7,6 @@ reads the rest: checkpoints, digests and restore see ordinary tensors, and no op
 import mmap
 import os
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
 
 import torch
 
@@ -34,36 +31,3 @@ def zeros_like(tensor: torch.Tensor, folder: str) -> torch.Tensor:
 
 def moved(tensor: torch.Tensor, folder: str) -> torch.Tensor:
     return zeros_like(tensor, folder).copy_(tensor.detach())
-
-
-@contextmanager
-def optimizer_goes_to(folder: str) -> Iterator[None]:
-    """While DeepSpeed makes its optimizer: what it creates is moved before the next is created, so the host never holds all."""
-    # Not at the top: slow, unless engine.preload has been there
-    from deepspeed.runtime.zero.stage3 import DeepSpeedZeroOptimizer_Stage3 as Optimizer
-
-    create, prepare = Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states
-
-    def create_on_disk(optimizer: Any) -> None:
-        create(optimizer)
-        for flat in optimizer.fp32_partitioned_groups_flat:
-            flat.data = moved(flat, folder)
-
-    def prepare_on_disk(optimizer: Any) -> None:
-        prepare(optimizer)
-        for flat in optimizer.fp32_partitioned_groups_flat:
-            flat.grad = moved(flat.grad, folder)
-
-    Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states = create_on_disk, prepare_on_disk
-    try:
-        yield
-    finally:
-        Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states = create, prepare
-
-
-def move_weights(optimizer: Any, folder: str) -> None:
-    """Those that compute, of an optimizer that has been made."""
-    for number, flat in enumerate(optimizer.fp16_partitioned_groups_flat):
-        flat.data = moved(flat, folder)
-        optimizer._unflatten_partitioned_parameters(number)
-    optimizer.param_groups_fp16_flat_cpu_memory.clear()

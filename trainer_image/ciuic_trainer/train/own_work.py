@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from .deepspeed_adapter import Engine
 from .device import Device
 from .partition import RUNS
 
@@ -21,7 +22,7 @@ LEAST_STEPS = 5
 
 
 class OwnWork:
-    def __init__(self, engine: Any, device: Device) -> None:
+    def __init__(self, engine: Engine, device: Device) -> None:
         """After DeepSpeed has put its hooks on the modules: these run between them and the module."""
         self._device = device
         self._measures = False

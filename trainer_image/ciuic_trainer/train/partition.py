@@ -5,22 +5,23 @@ hold the same experts.
 """
 
 import math
-from typing import Any
 
 import torch.distributed
+
+from .deepspeed_adapter import gathered_shape, partition_size
 
 RUNS = "ciuic_runs"
 """Attribute of a parameter that is one of so many equal runs of a whole one (expert_parallel.py)."""
 
 
-def whole_shape(parameter: Any) -> tuple[int, ...]:
+def whole_shape(parameter: torch.nn.Parameter) -> tuple[int, ...]:
     """Of a ZeRO-3 parameter, over all ranks."""
-    first, *rest = parameter.ds_shape
+    first, *rest = gathered_shape(parameter)
     return (first * getattr(parameter, RUNS, 1), *rest)
 
 
-def partition(parameter: Any) -> tuple[int, int]:
+def partition(parameter: torch.nn.Parameter) -> tuple[int, int]:
     """The first element on this rank, and how many it has without padding."""
-    size = parameter.ds_tensor.ds_numel
+    size = partition_size(parameter)
     start = size * torch.distributed.get_rank()
     return start, max(0, min(size, math.prod(whole_shape(parameter)) - start))

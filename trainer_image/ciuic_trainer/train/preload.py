@@ -9,9 +9,9 @@ takes a tenth of all."""
 for name in UNUSED:
     sys.modules[name] = None  # type: ignore[assignment] # python's way to say that there is none
 try:
-    from . import engine, loop
+    from . import deepspeed_adapter, loop
 
-    engine.preload()
+    deepspeed_adapter.import_lazy_modules()
 finally:
     for name in UNUSED:
         del sys.modules[name]

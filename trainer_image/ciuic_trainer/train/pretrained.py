@@ -11,6 +11,7 @@ import torch
 from ciuic_trainer.shared.data_files import Piece
 from ciuic_trainer.shared.hub_names import Part, parts
 
+from .deepspeed_adapter import local_partition
 from .errors import ConfigurationError
 from .partition import partition, whole_shape
 from .weight_files import FIELD, WeightFiles, headers
@@ -82,7 +83,7 @@ def load(model: Any, files: WeightFiles) -> None:
     wanted: list[Wanted] = []
     for name, parameter in model.named_parameters():
         start, real = partition(parameter)
-        wanted += weights.wanted(name, whole_shape(parameter), start, parameter.ds_tensor[:real])
+        wanted += weights.wanted(name, whole_shape(parameter), start, local_partition(parameter)[:real])
     persistent = model.state_dict(keep_vars=True).keys()
     for name, buffer in model.named_buffers():
         if name in persistent:

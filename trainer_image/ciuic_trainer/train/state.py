@@ -10,7 +10,6 @@ the shard is restored: a changed schedule of the learning rate makes other group
 
 import math
 import random
-from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +23,7 @@ from ciuic_trainer.shared.partitions import Layout, places
 from ciuic_trainer.shared.shard_format import RunMetadata, Shard, Stored, TensorSpec, convert_strictly
 
 from .annealing import Annealing
+from .deepspeed_adapter import Engine, partition_size
 from .device import Device
 from .digest import Piece, digest, whole
 from .errors import DamagedError, PeerDamagedError, RestoreError
@@ -34,9 +34,6 @@ from .partition import partition, whole_shape
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 KINDS = ("parameters", *MOMENTS)
-LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
-"""What a dynamic loss scale has found out. Its other attributes, and all of a fixed one, follow from the configuration."""
-ENGINE_COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 DTYPES = {
     torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16", torch.int64: "I64",
     torch.int32: "I32", torch.uint8: "U8", torch.bool: "BOOL",
@@ -89,16 +86,15 @@ class Snapshot:
         return self.raw(spec).cpu().numpy().data
 
 
-def snapshot(engine: Any, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
+def snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
     """Collect this rank's state for a checkpoint. `run` is None for a custom script."""
-    optimizer = engine.optimizer
     rng_tensors, rng_state = random_generators(device)
     state = {
         "run": msgspec.to_builtins(run),
         "train": msgspec.to_builtins(train),
-        "engine": {name: getattr(engine, name) for name in ENGINE_COUNTERS},
-        "optimizer_step": _optimizer_step(optimizer),
-        "loss_scale": loss_scale(optimizer.loss_scaler),
+        "engine": engine.counters(),
+        "optimizer_step": _optimizer_step(engine),
+        "loss_scale": engine.loss_scale_state(),
         "layout": _layout(engine),
         "rng": rng_state,
         "digests": digests(engine),
@@ -106,29 +102,25 @@ def snapshot(engine: Any, train: TrainState, device: Device, run: RunMetadata | 
     return Snapshot({**_tensors(engine), **rng_tensors}, state)
 
 
-def restore(shard: Shard, engine: Any, device: Device, run: RunMetadata | None) -> TrainState:
+def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | None) -> TrainState:
     """The inverse of `snapshot`. Raises RestoreError when the shard is not of this job, or did not come back whole."""
     state = shard.state
     if run is not None:
         _require_compatible(load_section(shard, "run", RunMetadata), run)
     train = load_section(shard, "train", TrainState)
-    optimizer = engine.optimizer
-    optimizer._partition_all_parameters()  # what a forward pass before has left gathered would stay as it is
     ours = buffers(engine)
     generators = random_generators(device)[0] if state["rng"] else {}  # those of another world were of other ranks
     expected = {*_partitioned_names(len(state["layout"])), *ours, *generators}
     if missing := sorted(expected ^ shard.specs.keys()):
         raise RestoreError(f"the checkpoint and this trainer do not agree on {', '.join(missing[:5])}")
-    _restore_partitions(shard, engine)
+    with engine.overwrite_master_weights():
+        _restore_partitions(shard, engine)
     for name, buffer in ours.items():
         buffer.data.copy_(_from_bytes(shard.data(name), buffer.dtype).reshape(buffer.shape))
-    for number in range(len(optimizer.fp32_partitioned_groups_flat)):
-        optimizer._reassign_or_swap_out_partitioned_parameters(number)  # fp32 masters to the weights that compute
-    for moments in _moments(optimizer):
-        moments["step"].fill_(state["optimizer_step"])
-    set_loss_scale(optimizer.loss_scaler, state["loss_scale"])
-    for name in ENGINE_COUNTERS:
-        setattr(engine, name, state["engine"][name])
+    for group in engine.sub_groups():
+        group.adam_state["step"].fill_(state["optimizer_step"])
+    engine.load_loss_scale_state(state["loss_scale"])
+    engine.load_counters(state["engine"])
     if generators:
         restore_random_generators(shard, device)
     came, saved = digests(engine), state["digests"]
@@ -139,12 +131,12 @@ def restore(shard: Shard, engine: Any, device: Device, run: RunMetadata | None) 
     return train
 
 
-def finite(engine: Any) -> bool:
+def finite(engine: Engine) -> bool:
     """Whether all parameters and moments of this rank are. A sum is not when one of its parts is not, and takes no memory."""
     return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned(engine).values())
 
 
-def _restore_partitions(shard: Shard, engine: Any) -> None:
+def _restore_partitions(shard: Shard, engine: Engine) -> None:
     """Parameter by parameter, since the sub-groups may be others than when the shard was written."""
     ours, saved = _layout(engine), shard.state["layout"]
     shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (ours, saved))
@@ -164,16 +156,16 @@ def _restore_partitions(shard: Shard, engine: Any) -> None:
                 tensors[f"{kind}.{target.group}"].data[target.offset : target.offset + target.size] = values
 
 
-def _tensors(engine: Any) -> dict[str, torch.Tensor]:
+def _tensors(engine: Engine) -> dict[str, torch.Tensor]:
     return {**_partitioned(engine), **buffers(engine)}
 
 
-def _partitioned(engine: Any) -> dict[str, torch.Tensor]:
+def _partitioned(engine: Engine) -> dict[str, torch.Tensor]:
     tensors = {}
-    for number, flat in enumerate(engine.optimizer.fp32_partitioned_groups_flat):
-        tensors[f"parameters.{number}"] = flat
+    for number, group in enumerate(engine.sub_groups()):
+        tensors[f"parameters.{number}"] = group.master_weights
         for moment in MOMENTS:
-            tensors[f"{moment}.{number}"] = engine.optimizer.optimizer.state[flat][moment]
+            tensors[f"{moment}.{number}"] = group.adam_state[moment]
     return tensors
 
 
@@ -181,52 +173,35 @@ def _partitioned_names(groups: int) -> list[str]:
     return [f"{kind}.{number}" for kind in KINDS for number in range(groups)]
 
 
-def buffers(engine: Any) -> dict[str, torch.Tensor]:
+def buffers(engine: Engine) -> dict[str, torch.Tensor]:
     persistent = engine.module.state_dict(keep_vars=True).keys()
     return {f"buffer.{name}": buffer for name, buffer in engine.module.named_buffers() if name in persistent}
 
 
-def _optimizer_step(optimizer: Any) -> float:
-    """Every sub-group makes every step."""
-    (step,) = {float(moments["step"]) for moments in _moments(optimizer)}
+def _optimizer_step(engine: Engine) -> float:
+    """Return Adam's step count, which is the same in all sub-groups."""
+    (step,) = {float(group.adam_state["step"]) for group in engine.sub_groups()}
     return step
 
 
-def create_moments(optimizer: Any, zeros_like: Callable[[torch.Tensor], torch.Tensor] = torch.zeros_like) -> None:
-    """AdamW's state as its first step would create it: the size of a checkpoint is the same from the start."""
-    for flat in optimizer.fp32_partitioned_groups_flat:
-        optimizer.optimizer.state[flat] = {
-            "step": torch.tensor(0.0, device=flat.device if optimizer.optimizer.defaults["fused"] else None),
-            "exp_avg": zeros_like(flat),
-            "exp_avg_sq": zeros_like(flat),
-        }
-
-
-def _moments(optimizer: Any) -> Iterator[dict[str, torch.Tensor]]:
-    for flat in optimizer.fp32_partitioned_groups_flat:
-        yield optimizer.optimizer.state[flat]
-
-
-def _layout(engine: Any) -> Layout:
-    """For each sub-group its parameters in order, with their shapes: enough to find any element in any shard."""
-    names = {parameter.ds_id: name for name, parameter in engine.module.named_parameters()}
+def _layout(engine: Engine) -> Layout:
+    """List the names and shapes of each sub-group's parameters, which locates any element in any shard."""
     return [
-        [[names[parameter.ds_id], list(whole_shape(parameter))] for parameter in group]
-        for group in engine.optimizer.fp16_groups
+        [[name, list(whole_shape(parameter))] for name, parameter in group.parameters.items()]
+        for group in engine.sub_groups()
     ]
 
 
-def digests(engine: Any) -> dict[str, int]:
-    """Of this rank's part."""
-    tensors = _tensors(engine)
-    names = {parameter.ds_id: name for name, parameter in engine.module.named_parameters()}
+def digests(engine: Engine) -> dict[str, int]:
+    """Return the digests of this rank's partitions of the parameters and of both Adam moments."""
+    tensors = _partitioned(engine)
     totals = dict.fromkeys(KINDS, 0)
-    for number, group in enumerate(engine.optimizer.fp16_groups):
+    for number, group in enumerate(engine.sub_groups()):
         pieces, offset = [], 0
-        for parameter in group:
+        for name, parameter in group.parameters.items():
             start, real = partition(parameter)
-            pieces.append(Piece(names[parameter.ds_id], offset, start, real))
-            offset += parameter.partition_numel()
+            pieces.append(Piece(name, offset, start, real))
+            offset += partition_size(parameter)
         for kind in totals:
             totals[kind] = (totals[kind] + digest(tensors[f"{kind}.{number}"], pieces)) % 2**64
     return totals
@@ -257,17 +232,6 @@ def restore_random_generators(shard: Shard, device: Device) -> None:
 
 def _from_bytes(data: memoryview, dtype: torch.dtype) -> torch.Tensor:
     return torch.frombuffer(bytearray(data), dtype=dtype)
-
-
-def loss_scale(scaler: Any) -> dict[str, Any]:
-    return {name: getattr(scaler, name) for name in LOSS_SCALE} if scaler.dynamic else {}
-
-
-def set_loss_scale(scaler: Any, saved: Mapping[str, Any]) -> None:
-    """Where both are dynamic: precision and scale may have been changed while the job was suspended."""
-    if scaler.dynamic:
-        for name, value in saved.items():
-            setattr(scaler, name, value)
 
 
 def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:

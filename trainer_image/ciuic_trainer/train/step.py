@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 import torch.distributed
@@ -14,6 +13,7 @@ from ciuic_trainer.shared.progress import ProgressWriter
 from ciuic_trainer.shared.rank_env import RankEnv
 
 from .data import TokenSplit, batch
+from .deepspeed_adapter import Engine
 from .device import Device
 from .expert_balance import ExpertBalance, ExpertLoad
 from .guards import Verdict
@@ -52,7 +52,7 @@ class StepResult:
 
 @dataclass(frozen=True)
 class Stepper:
-    engine: Any
+    engine: Engine
     gate: NormGate
     own_work: OwnWork
     balance: ExpertBalance
@@ -104,7 +104,7 @@ class Stepper:
                 loss = token_losses(self.engine, self.device.take(tokens))
             # ZeRO averages over ranks: this makes the gradient that of the mean over all tokens of the step
             objective = (loss + self.balance.take_loss()) * (self.env.world_size / tokens_per_step)
-            self.engine.backward(objective, scale_wrt_gas=False)
+            self.engine.backward(objective)
             micro_losses[micro_step] = loss.detach()
             self.progress.micro_step(micro_step + 1)
         sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))

@@ -11,27 +11,27 @@ from typing import Any
 import torch
 import torch.distributed
 
+from .deepspeed_adapter import Engine, local_partition
+
 _NONE = 2**31 - 1
 
 
 @torch.no_grad()
 def first_bad_weight(module: Any, device: torch.device) -> str | None:
     names = [name for name, _ in module.named_parameters()]
-    flags = [not bool(parameter.ds_tensor.isfinite().all()) for _, parameter in module.named_parameters()]
+    flags = [not bool(local_partition(parameter).isfinite().all()) for _, parameter in module.named_parameters()]
     return _first(names, flags, device)
 
 
 @torch.no_grad()
-def first_bad_gradient(optimizer: Any, module: Any, device: torch.device) -> str | None:
+def first_bad_gradient(engine: Engine, device: torch.device) -> str | None:
     """Between backward pass and update."""
-    gradients = {
-        name: optimizer.get_local_fp32_grad_for_param(parameter) for name, parameter in module.named_parameters()
-    }
+    gradients = {name: engine.local_gradient(parameter) for name, parameter in engine.module.named_parameters()}
     return _first(list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device)
 
 
 @torch.no_grad()
-def first_bad_output(engine: Any, tokens: torch.Tensor, device: torch.device) -> str | None:
+def first_bad_output(engine: Engine, tokens: torch.Tensor, device: torch.device) -> str | None:
     """The module that is the first to make something not finite of `tokens`, the smallest one that does so."""
     names: list[str] = []
     flags: list[bool] = []

@@ -116,7 +116,7 @@ class Watch:
             for n in range(stepper.shares[rank])
         }
         if result.verdict is Verdict.GRADIENT_NOT_FINITE:
-            scale = float(stepper.engine.optimizer.loss_scale)
+            scale = stepper.engine.loss_scale
             scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
             return samples, f"the gradient of {result.bad_gradient}{scaled}"
         tokens = stepper.device.take(stepper.tokens(order, cursor, int(finite.argmin())))
