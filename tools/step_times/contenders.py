@@ -110,18 +110,19 @@ def prepare(file: Path) -> None:
 def ciuic(training: Training, file: Path, gate: Gate) -> None:
     """As a job runs it, but for the gate."""
     loop: Any = importlib.import_module("ciuic_trainer.train.loop")
-    build_engine, tell_step = loop.build_engine, loop.tell_step
+    build_engine, train_step = loop.build_engine, loop.Trainer.train_step
 
     def build(*arguments: Any) -> Any:
         engine = build_engine(*arguments)
         gate.show(engine.wrapped)
         return engine
 
-    def tell(log: Any, step: int, steps: int, count: int, rates: Any, result: Any, *more: Any) -> None:
-        tell_step(log, step, steps, count, rates, result, *more)
+    def step_and_wait(trainer: Any) -> Any:
+        result = train_step(trainer)
         gate.wait(result.loss)
+        return result
 
-    loop.build_engine, loop.tell_step = build, tell
+    loop.build_engine, loop.Trainer.train_step = build, step_and_wait
     sys.exit(train([str(file)], os.environ))
 
 

@@ -24,14 +24,12 @@ FP16 = {"enabled": True, "initial_scale_power": 22}
 """The loss scale has found its way before the checkpoint."""
 MAY_DIFFER = {
     r"env|sender|log|progress": "which attempt it is, and what it has told",
-    r"began|started|seconds|speed|result\.data_seconds|own_work\._(spans|steps)|engine\.wrapped\.tput_timer": "how long things took",
-    r"router|tokens": "what the loop recorded last of the experts",
+    r"start_time|stepper\.own_work\._(spans|steps)|engine\.wrapped\.tput_timer": "timings",
     r".*\._torchdynamo_wrapper_id": "the address of a function",
     r".*\.(applied_pre_backward_ref_cnt|post_backward_callback_graph_task_id)": "backward passes of this process",
     r"evaluation\._order|sources\.\d+\._(tokens|expected|sound)": "read when an evaluation needs it",
     r"checkpoints\._copying\._(committing|mapped)": "how far the newest copy has come, and where it lies",
-    r"gate\._judge": "what the guards knew before the last step",
-    r"has_generators": "whether there was a checkpoint",
+    r"stepper\.gate\._judge": "what the guards knew before the last step",
 }
 """Paths, and why no step depends on them."""
 

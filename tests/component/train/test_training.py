@@ -197,23 +197,23 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
 def rate_factor_without_adaptive() -> float:
     """Of a job that had been annealed before it was suspended."""
     from ciuic_trainer.train.annealing import Annealing
-    from ciuic_trainer.train.loop import factor_on_rates, follow_changes
+    from ciuic_trainer.train.loop import apply_spec_changes, compute_lr_factor
     from ciuic_trainer.train.state import TrainState
 
     state, changed = TrainState(step=9, annealing=Annealing(factor=0.5)), Training(steps=99)
-    follow_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
-    return factor_on_rates(state, changed, changed.micro_steps())
+    apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
+    return compute_lr_factor(state, changed, changed.micro_steps())
 
 
 def best_before_and_after() -> list[float | None]:
     """Of a job that evaluates as many samples as before, and then more; the checkpoint is kept until there is a better one."""
-    from ciuic_trainer.train.loop import follow_changes
+    from ciuic_trainer.train.loop import apply_spec_changes
     from ciuic_trainer.train.state import TrainState
 
     best = CheckpointId(60, 1)
     state, found = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
     for samples in (4, 4, 8):
-        follow_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
+        apply_spec_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
         assert state.best_checkpoint == best
         found += [state.best_eval_loss, state.best_checkpoint_loss]
     return found
@@ -231,7 +231,7 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
     """At the place of the checkpoint, and twelve samples later, of a job whose sources got other weights meanwhile; then how many
     losses the guards still compare with."""
     from ciuic_trainer.train.guards import GuardState
-    from ciuic_trainer.train.loop import follow_changes
+    from ciuic_trainer.train.loop import apply_spec_changes
     from ciuic_trainer.train.mixture import Mixture
     from ciuic_trainer.train.state import TrainState
 
@@ -240,7 +240,7 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
     )
     before = state.mixture.until(60)
     sources = [{"path": "/data/a"}, {"path": "/data/b", "weight": 3}]
-    follow_changes(
+    apply_spec_changes(
         state,
         Training.model_validate({"steps": 99, "data": {"sources": sources}}),
         (),

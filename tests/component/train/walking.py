@@ -25,7 +25,7 @@ def write_state(folder: Path, before_step: int) -> None:
     original = stepper.make
 
     def make(self: Any, *arguments: Any) -> Any:
-        loop = sys._getframe(1).f_locals
+        loop = vars(sys._getframe(1).f_locals["self"])
         if loop["state"].step + 1 == before_step:
             (folder / f"state-{self.env.attempt}-{self.env.rank}").write_text(json.dumps(walk(dict(loop))))
         _draw()

@@ -1,7 +1,7 @@
-"""The training of one rank, top to bottom: device, data, engine, restore, steps, end. Called by __main__.
+"""The training loop of one rank: setup, restore and optimizer steps.
 
-Everything that decides what happens next is equal on all ranks: the step, the cursor, the summed loss, the request to
-stop. So every rank makes the same collectives in the same order.
+Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop request.
+Every rank therefore runs the same collectives in the same order.
 """
 
 import math
@@ -31,7 +31,7 @@ from .agreement import require
 from .annealing import Annealing, measured_anew, observe
 from .checkpoint import Checkpoints
 from .data import Split, TokenSplit
-from .device import Device, join, open_device, seed_everything
+from .device import join, open_device, seed_everything
 from .device_speed import speeds_of_ranks
 from .digest import whole
 from .engine import build_engine
@@ -59,194 +59,347 @@ from .watch import Watch
 from .weight_files import open_weights
 
 EXPERTS_EVERY_STEPS = 100
-"""From one record of every expert's load to the next. For DeepSeek-V3 it has 15,000 numbers."""
-NOISIER = 8
-"""With so many times fewer samples in a step, losses and norms of the steps before are no measure."""
+"""The interval for logging the load of every expert. For DeepSeek-V3, that is 15,000 numbers."""
+BATCH_SHRINK_LIMIT = 8
+"""If the global batch shrinks by more than this factor, earlier losses and norms are no longer a valid baseline."""
 
 
 def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> bool:
-    """Trains to the last step (True), or until asked to stop, with a last checkpoint (False)."""
-    progress = ProgressWriter(env.progress_file, env.attempt)
-    sender = Sender(env.messages_socket)
-    log = Log(env, os.environ, sys.stdout, training.log_files)
-    started = time.monotonic()
+    """Train this rank. Return True after the last step, or False if it stopped on request with a final checkpoint."""
+    trainer = Trainer(env, training, stop_requested)
+    trainer.restore()
+    return trainer.run()
 
-    def remark(reason: str, message: str) -> None:
-        sender.send(Record(env.rank, reason, message))
-        log.record("remark", reason=reason, message=message)
-        log.say(message)
 
-    # -- device, data, engine -----------------------------------------------------------------------------------------
+class Trainer:
+    """Trains the model on one rank. All ranks must construct it and call its methods together."""
 
-    device = open_device(env, deterministic=training.deterministic)
-    outline = training.model.outline()
-    with progress.within(Phase.DATA):
-        sources = open_sources(training.data, outline.vocabulary_size, env)
-    join(env, device)
-    training = fit(training, sources, env, device)
-    length = training.tokens_of_sample()
-    at_once = f"{training.samples_at_once()} samples of {length} tokens at once"
-    log.say(f"memory: about {estimate(training, env.world_size, cpu=device.is_cpu)}, with {at_once}")
-    samples = TokenSplit(sources, Split.TRAIN, length, progress=progress)
-    every = training.eval.every_steps
-    held_out = TokenSplit(sources, Split.HELD_OUT, length, needed=every > 0, progress=progress)
-    precision = choose(training, device)
-    # weights from a folder take as long as its storage does, as a checkpoint would
-    with progress.within(Phase.INIT if training.model.pretrained is None else Phase.RESTORE):
-        weights = open_weights(training.model.pretrained, env)
-        engine = build_engine(training, device, precision, weights, env.restore is None)
-    precision = in_use(precision, engine.module)
-    parameters = sum(math.prod(whole_shape(parameter)) for parameter in engine.module.parameters())
-    if parameters > outline.parameters:
-        raise ConfigurationError(
-            f"training.model.parameters is {outline.parameters}, but the model of config has {parameters}; write that"
-        )
-    end_token = sources[0].manifest.end_token
-    documents.separate(engine.module, end_token)
-    documents.require_separate(engine, training.model, end_token)
-    balance = ExpertBalance(engine.module, training, device.torch)
-    gate = NormGate(engine, device.torch)
-    own_work, speeds = OwnWork(engine, device), None
-    if training.measure_ranks:
-        with progress.within(Phase.RESTORE):  # the shard is not loaded yet
-            speeds = speeds_of_ranks(engine, own_work, training, device)
-    divided = shares(training, env.world_size, speeds)
-    stepper = Stepper(
-        engine, gate, own_work, balance, samples, divided, training, env, device, progress, stop_requested
-    )
-    evaluation = Evaluation(held_out, training.seed, training.eval.batches, training.samples_at_once(), env, device)
-    run = RunMetadata(
-        compatibility_key=env.contract or contract(training),
-        data_digest=digest(sources),
-        sequence_length=length,
-        data_paths=tuple(training.data.paths()),
-    )
-    watch = Watch(stepper, sender, log)
-    usage = Usage(training, precision.dtype, device, env.world_size)
-    profiler = Profiler(training.profile, env, device, sender, progress, log)
-    checkpoints = Checkpoints(env, training, engine, device, run, sender, progress, log)
+    def __init__(self, env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> None:
+        """Join the process group and set up data, model and checkpointing. Raises ConfigurationError."""
+        self.env = env
+        self.progress = ProgressWriter(env.progress_file, env.attempt)
+        self.sender = Sender(env.messages_socket)
+        self.log = Log(env, os.environ, sys.stdout, training.log_files)
+        self.start_time = time.monotonic()
+        self.state = TrainState()
 
-    loads = None
-    if training.accumulation.prometheus is not None and env.rank == 0:
-        loads = LoadWatch(training.accumulation.prometheus, lambda text: remark("LoadUnknown", text))
+        self.device = open_device(env, deterministic=training.deterministic)
+        with self.progress.within(Phase.DATA):
+            self.sources = open_sources(training.data, training.model.outline().vocabulary_size, env)
+        join(env, self.device)
+        self.training = fit(training, self.sources, env, self.device)
+        self._log_memory_estimate()
 
-    # -- restore ------------------------------------------------------------------------------------------------------
+        self._setup_data()
+        self._setup_model()
+        self._setup_stepper(stop_requested)
+        self._setup_monitoring()
+        self._setup_checkpoints()
 
-    state, has_generators = TrainState(), False
-    if env.restore is not None:
-        with progress.within(Phase.RESTORE):
-            state, has_generators = checkpoints.restore(env.restore)
-            progress.restored(state.step)
-    follow_changes(state, training, env.skips, stepper.samples_per_step(training.micro_steps()), evaluation.samples)
-    order = sample_order(samples.sizes, training.seed, state.mixture)
-    if not has_generators:
-        seed_everything(device, training.seed, order.epoch(state.consumed_samples), env.rank)
-    require(engine, state, training, device)
-    log.record(
-        "start",
-        step=state.step,
-        steps=training.steps,
-        restored=str(env.restore) if env.restore else None,
-        world_size=env.world_size,
-        parameters=parameters,
-        precision=precision.name,
-        peak_flops=usage.peak_flops,
-        experts=engine.model_config._experts_implementation,
-        data=run.data_digest,
-        samples_of_ranks=divided,
-        parameters_digest=f"{whole(digests(engine), device.torch)['parameters']:016x}",
-        seconds=round(time.monotonic() - started, 3),
-    )
-    log.say(
-        f"attempt {env.attempt}: {parameters:,} parameters on {env.world_size} {device.torch.type} ranks"
-        + (f", continues after step {state.step} ({env.restore})" if env.restore else ", starts at step 0")
-    )
-    if training.profile is not None and training.profile.from_step <= state.step:
-        log.say(f"no profile: training.profile.fromStep is {training.profile.from_step}, and step {state.step} is done")
-    for sentence in precision.remarks:
-        remark(RemarkReason.PRECISION_UNAVAILABLE, sentence)
+    def restore(self) -> None:
+        """Load the attempt's checkpoint, if it has one, and position the data cursor. Raises RestoreError."""
+        rng_restored = False
+        if self.env.restore is not None:
+            with self.progress.within(Phase.RESTORE):
+                self.state, rng_restored = self.checkpoints.restore(self.env.restore)
+                self.progress.restored(self.state.step)
+        samples_per_step = self.stepper.samples_per_step(self.training.micro_steps())
+        apply_spec_changes(self.state, self.training, self.env.skips, samples_per_step, self.evaluation.samples)
+        self.order = sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
+        if not rng_restored:
+            self._seed_epoch()
+        require(self.engine, self.state, self.training, self.device)
 
-    # -- steps --------------------------------------------------------------------------------------------------------
+    def run(self) -> bool:
+        """Train from the restored state. Return True after the last step, or False after a stop request."""
+        self._log_start()
+        self._warm_up()
+        while self.state.step < self.training.steps:
+            self.profiler.before(self.state.step + 1)
+            result = self.train_step()
+            complete = self.state.step == self.training.steps
+            if result.stop and not complete:
+                self._stop_early()
+                return False
+            if self._is_evaluation_due(final=complete):
+                self.evaluate()
+            self.profiler.after(self.state.step, final=complete)
+            self._save_if_due(final=complete, stopping=result.stop)
+        self._finish()
+        return True
 
-    def evaluate() -> None:
-        with progress.within(Phase.EVAL):
-            loss = evaluation.loss(engine)
-            device.empty_cache()
+    def train_step(self) -> StepResult:
+        """Run one optimizer step and advance the state. Raises DivergedError if the job must roll back."""
+        state, training = self.state, self.training
+        start_time = time.monotonic()
+        count = self._count_micro_steps()
+        rates = set_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
+        batch_size = self.stepper.samples_per_step(count)
+        self.order = replace(self.order, blacklist=frozenset(state.guard.blacklist))
+        state.guard, cursor = passed(state.guard, state.consumed_samples, batch_size)
+        result = self.stepper.make(self.order, cursor, count, partial(self.watch.judge, state.guard))
+        seconds = time.monotonic() - start_time
+
+        previous_epoch = self.order.epoch(state.consumed_samples)
+        state.step += 1
+        state.consumed_samples = cursor + batch_size
+        if self.order.epoch(state.consumed_samples) != previous_epoch:
+            self._seed_epoch()
+        if result.applied:
+            self._reduce_lr_on_plateau(result.loss)
+        else:
+            state.skipped_steps += 1
+        if training.accumulation.mode is AccumulationMode.DYNAMIC:
+            self._adjust_accumulation()
+        self._report_step(result, rates, seconds)
+        state.guard = self.watch.after(state, self.order, cursor, result)
+        return result
+
+    def evaluate(self) -> None:
+        """Compute the held-out loss, report it and track the best value."""
+        state = self.state
+        with self.progress.within(Phase.EVAL):
+            loss = self.evaluation.loss(self.engine)
+            self.device.empty_cache()
         state.eval_loss, state.evaluated_at = loss, state.step
         if is_better(loss, state.best_eval_loss):
             state.best_eval_loss, state.best_eval_step = loss, state.step
-        progress.eval_loss(loss)
-        log.record("eval", step=state.step, loss=float(exact(loss)), best_step=state.best_eval_step)
-        log.say(f"eval {state.step}/{training.steps} | held-out loss {exact(loss)}")
+        self.progress.eval_loss(loss)
+        self.log.record("eval", step=state.step, loss=float(exact(loss)), best_step=state.best_eval_step)
+        self.log.say(f"eval {state.step}/{self.training.steps} | held-out loss {exact(loss)}")
 
-    device.empty_cache()
-    progress.enter(Phase.COMPILE)  # what comes first warms up kernels, caches and connections
-    if every and state.step % every == 0 and state.evaluated_at != state.step:  # at first, and what a stop has left out
-        evaluation.loss(engine, batches=1)
-        evaluate()
-    if precision.fp8 and device.is_compiled_for and (why := compile_fp8(engine.module, device.torch)):
-        log.say(why)
-    while state.step < training.steps:
-        profiler.before(state.step + 1)
-        began = time.monotonic()
-        count = micro_steps(training.micro_steps(), training.accumulation, state.step, state.load.factor)
-        rates = set_rates(engine, training, state.step + 1, factor_on_rates(state, training, count))
-        before, samples_of_step = state.consumed_samples, stepper.samples_per_step(count)
-        order = replace(order, blacklist=frozenset(state.guard.blacklist))
-        state.guard, cursor = passed(state.guard, before, samples_of_step)
-        result = stepper.make(order, cursor, count, partial(watch.judge, state.guard))
-        seconds = time.monotonic() - began
+    # --- Setup ---
 
-        state.step += 1
-        state.consumed_samples = cursor + samples_of_step
-        state.skipped_steps += not result.applied
-        if order.epoch(state.consumed_samples) != order.epoch(before):
-            seed_everything(device, training.seed, order.epoch(state.consumed_samples), env.rank)
-        anneal(state, training, result, log)
-        if training.accumulation.mode is AccumulationMode.DYNAMIC:
-            follow_load(state, training, loads.take() if loads is not None else None, device, log)
-        speed = stepper.tokens_per_step(count) / seconds
-        progress.step(state.step, loss=result.loss, tokens_per_second=speed, skipped_steps=state.skipped_steps)
-        progress.enter(Phase.STEP)
-        tell_step(log, state.step, training.steps, count, rates, result, speed, seconds, usage.of_step(speed))
-        if env.rank == 0 and state.step % EXPERTS_EVERY_STEPS == 1:
-            for router, tokens in balance.tokens().items():
-                log.record("experts", step=state.step, router=router, tokens=tokens)
-        state.guard = watch.after(state, order, cursor, result)
+    def _setup_data(self) -> None:
+        training = self.training
+        length = training.tokens_of_sample()
+        self.samples = TokenSplit(self.sources, Split.TRAIN, length, progress=self.progress)
+        held_out = TokenSplit(
+            self.sources, Split.HELD_OUT, length, needed=training.eval.every_steps > 0, progress=self.progress
+        )
+        self.evaluation = Evaluation(
+            held_out, training.seed, training.eval.batches, training.samples_at_once(), self.env, self.device
+        )
 
-        complete = state.step == training.steps
-        stopped = result.stop and not complete
-        if not stopped:  # whoever asks for a stop gives it seconds: they are for the checkpoint
-            if every and (complete or state.step % every == 0):
-                evaluate()
-            profiler.after(state.step, final=complete)
-        if checkpoints.due(state.step, final=complete or stopped):
-            with progress.within(Phase.CHECKPOINT):
-                checkpoints.save(state, final=complete or stopped, stopping=result.stop)
-        if stopped:
-            profiler.after(state.step, final=True)
-            log.record("end", step=state.step, reason="stopped")
-            log.say(f"stopped as asked after step {state.step}")
-            progress.enter(Phase.EXIT)
-            return False
+    def _setup_model(self) -> None:
+        model = self.training.model
+        precision = choose(self.training, self.device)
+        # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
+        with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
+            weights = open_weights(model.pretrained, self.env)
+            self.engine = build_engine(self.training, self.device, precision, weights, self.env.restore is None)
+        module = self.engine.module
+        self.precision = in_use(precision, module)
+        self.parameter_count = sum(math.prod(whole_shape(parameter)) for parameter in module.parameters())
+        if self.parameter_count > model.outline().parameters:
+            raise ConfigurationError(
+                f"training.model.parameters is {model.outline().parameters}, but the model has more; set it to"
+                f" {self.parameter_count}"
+            )
+        end_token = self.sources[0].manifest.end_token
+        documents.separate(module, end_token)
+        documents.require_separate(self.engine, model, end_token)
 
-    log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - started, 3))
-    log.say(f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})")
-    progress.enter(Phase.EXIT)
-    return True
+    def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
+        balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
+        own_work = OwnWork(self.engine, self.device)
+        speeds = None
+        if self.training.measure_ranks:
+            with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
+                speeds = speeds_of_ranks(self.engine, own_work, self.training, self.device)
+        self.stepper = Stepper(
+            engine=self.engine,
+            gate=NormGate(self.engine, self.device.torch),
+            own_work=own_work,
+            balance=balance,
+            samples=self.samples,
+            shares=shares(self.training, self.env.world_size, speeds),
+            training=self.training,
+            env=self.env,
+            device=self.device,
+            progress=self.progress,
+            stop_requested=stop_requested,
+        )
+
+    def _setup_monitoring(self) -> None:
+        self.watch = Watch(self.stepper, self.sender, self.log)
+        self.usage = Usage(self.training, self.precision.dtype, self.device, self.env.world_size)
+        self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
+        self.load_watch: LoadWatch | None = None
+        queries = self.training.accumulation.prometheus
+        if queries is not None and self.env.rank == 0:
+            self.load_watch = LoadWatch(queries, partial(self._warn, "LoadUnknown"))
+
+    def _setup_checkpoints(self) -> None:
+        self.metadata = RunMetadata(
+            compatibility_key=self.env.contract or contract(self.training),
+            data_digest=digest(self.sources),
+            sequence_length=self.training.tokens_of_sample(),
+            data_paths=tuple(self.training.data.paths()),
+        )
+        self.checkpoints = Checkpoints(
+            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
+        )
+
+    # --- Loop ---
+
+    def _warm_up(self) -> None:
+        """Enter the compile phase, whose timeout covers the first use of kernels, caches and connections."""
+        self.device.empty_cache()
+        self.progress.enter(Phase.COMPILE)
+        # This evaluates at step 0, and catches up on an evaluation that a stop request skipped.
+        if self._is_evaluation_due(final=False) and self.state.evaluated_at != self.state.step:
+            self.evaluation.loss(self.engine, batches=1)
+            self.evaluate()
+        if self.precision.fp8 and self.device.is_compiled_for:
+            problem = compile_fp8(self.engine.module, self.device.torch)
+            if problem:
+                self.log.say(problem)
+
+    def _is_evaluation_due(self, *, final: bool) -> bool:
+        interval = self.training.eval.every_steps
+        return interval > 0 and (final or self.state.step % interval == 0)
+
+    def _save_if_due(self, *, final: bool, stopping: bool) -> None:
+        if self.checkpoints.due(self.state.step, final=final):
+            with self.progress.within(Phase.CHECKPOINT):
+                self.checkpoints.save(self.state, final=final, stopping=stopping)
+
+    def _stop_early(self) -> None:
+        """Handle a stop request. The checkpoint comes first, because the grace period is short."""
+        self._save_if_due(final=True, stopping=True)
+        self.profiler.after(self.state.step, final=True)
+        self.log.record("end", step=self.state.step, reason="stopped")
+        self.log.say(f"stopped as asked after step {self.state.step}")
+        self.progress.enter(Phase.EXIT)
+
+    def _finish(self) -> None:
+        state = self.state
+        self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
+        self.log.say(
+            f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+        )
+        self.progress.enter(Phase.EXIT)
+
+    def _seed_epoch(self) -> None:
+        seed_everything(self.device, self.training.seed, self.order.epoch(self.state.consumed_samples), self.env.rank)
+
+    def _count_micro_steps(self) -> int:
+        """Return the number of micro-steps in the next optimizer step."""
+        training = self.training
+        return micro_steps(training.micro_steps(), training.accumulation, self.state.step, self.state.load.factor)
+
+    def _reduce_lr_on_plateau(self, loss: float) -> None:
+        state = self.state
+        previous_factor = state.annealing.factor
+        state.annealing = observe(self.training.learning_rate.adaptive, state.annealing, loss)
+        factor = state.annealing.factor
+        if factor != previous_factor:
+            self.log.record("annealed", step=state.step, factor=factor)
+            self.log.say(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
+
+    def _adjust_accumulation(self) -> None:
+        """Broadcast rank 0's latest GPU load reading, so that all ranks choose the same number of micro-steps."""
+        reading = self.load_watch.take() if self.load_watch is not None else None
+        values = torch.tensor(reading or (math.nan, math.nan), device=self.device.torch)
+        torch.distributed.broadcast(values, 0)
+        if bool(values.isnan().any()):
+            return
+        state, load = self.state, Load(*values.tolist())
+        previous_factor = state.load.factor
+        state.load = after(state.load, load)
+        if state.load.factor != previous_factor:
+            count = self._count_micro_steps()
+            self.log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
+            self.log.say(
+                f"step {state.step}: gradient accumulation is now {count} micro-steps (GPU utilization"
+                f" {load.utilization_percent:.0f}%, free GPU memory {load.free_memory_percent:.0f}%)"
+            )
+
+    # --- Reporting ---
+
+    def _warn(self, reason: str, message: str) -> None:
+        self.sender.send(Record(self.env.rank, reason, message))
+        self.log.record("remark", reason=reason, message=message)
+        self.log.say(message)
+
+    def _log_memory_estimate(self) -> None:
+        training = self.training
+        memory = estimate(training, self.env.world_size, cpu=self.device.is_cpu)
+        self.log.say(
+            f"memory: about {memory}, with {training.samples_at_once()} samples of {training.tokens_of_sample()} tokens at once"
+        )
+
+    def _log_start(self) -> None:
+        env, step = self.env, self.state.step
+        self.log.record(
+            "start",
+            step=step,
+            steps=self.training.steps,
+            restored=str(env.restore) if env.restore else None,
+            world_size=env.world_size,
+            parameters=self.parameter_count,
+            precision=self.precision.name,
+            peak_flops=self.usage.peak_flops,
+            experts=self.engine.model_config._experts_implementation,
+            data=self.metadata.data_digest,
+            samples_of_ranks=self.stepper.shares,
+            parameters_digest=f"{whole(digests(self.engine), self.device.torch)['parameters']:016x}",
+            seconds=round(time.monotonic() - self.start_time, 3),
+        )
+        origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
+        ranks = f"{env.world_size} {self.device.torch.type} ranks"
+        self.log.say(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        profile = self.training.profile
+        if profile is not None and profile.from_step <= step:
+            self.log.say(f"no profile: training.profile.fromStep is {profile.from_step}, and step {step} is done")
+        for message in self.precision.remarks:
+            self._warn(RemarkReason.PRECISION_UNAVAILABLE, message)
+
+    def _report_step(self, result: StepResult, rates: Rates, seconds: float) -> None:
+        step, count = self.state.step, len(result.micro_losses)
+        tokens_per_second = self.stepper.tokens_per_step(count) / seconds
+        self.progress.step(
+            step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
+        )
+        self.progress.enter(Phase.STEP)
+        expert_load = result.load._asdict() if result.load is not None else {}
+        self.log.record(
+            "step",
+            step=step,
+            loss=float(exact(result.loss)),
+            learning_rate=rates.highest,
+            learning_rate_lowest=rates.lowest,
+            micro_steps=count,
+            gradient_norm=result.gradient_norm,
+            applied=result.applied,
+            tokens_per_second=round(tokens_per_second, 1),
+            milliseconds=round(seconds * 1000, 3),
+            data_milliseconds=round(result.data_seconds * 1000, 3),
+            **self.usage.of_step(tokens_per_second),
+            **expert_load,
+        )
+        skipped = "" if result.applied else f" | SKIPPED: {result.verdict}"
+        self.log.say(
+            f"step {step}/{self.training.steps} | loss {exact(result.loss)} | lr {rates} |"
+            f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms{skipped}"
+        )
+        if self.env.rank == 0 and step % EXPERTS_EVERY_STEPS == 1:
+            for router, tokens in self.stepper.balance.tokens().items():
+                self.log.record("experts", step=step, router=router, tokens=tokens)
 
 
-def follow_changes(
+def apply_spec_changes(
     state: TrainState, training: Training, skips: Sequence[Skip], samples_per_step: int, held_out_samples: int
 ) -> None:
-    """What has become another since the checkpoint was made: fields of a suspended job, samples that are left out."""
+    """Update restored state for spec edits and rollbacks that happened after the checkpoint was written."""
     mixture = state.mixture.changed(training.data.weights(), state.consumed_samples)
-    is_far_noisier = samples_per_step * NOISIER < state.samples_per_step
+    is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
     if mixture != state.mixture or is_far_noisier:
         state.mixture, state.guard = mixture, with_other_data(state.guard)
         state.annealing = measured_anew(state.annealing)
     state.samples_per_step = samples_per_step
-    if state.held_out_samples not in (0, held_out_samples):  # losses of others are no measure for those to come
+    if state.held_out_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
         state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
     state.held_out_samples = held_out_samples
     state.guard = gone_back(state.guard, skips, state.step)
@@ -254,67 +407,7 @@ def follow_changes(
         state.annealing = Annealing()
 
 
-def factor_on_rates(state: TrainState, training: Training, count: int) -> float:
-    """Of all controllers, for a step of `count` micro-steps."""
+def compute_lr_factor(state: TrainState, training: Training, count: int) -> float:
+    """Return the combined factor on the scheduled learning rate for a step of `count` micro-steps."""
     by_accumulation = rate_factor(training.micro_steps(), training.accumulation, count)
     return state.guard.rate_factor * state.annealing.factor * by_accumulation
-
-
-def tell_step(
-    log: Log,
-    step: int,
-    steps: int,
-    count: int,
-    rates: Rates,
-    result: StepResult,
-    speed: float,
-    seconds: float,
-    used: dict[str, float],
-) -> None:
-    """`speed` in tokens per second."""
-    log.record(
-        "step",
-        step=step,
-        loss=float(exact(result.loss)),
-        learning_rate=rates.highest,
-        learning_rate_lowest=rates.lowest,
-        micro_steps=count,
-        gradient_norm=result.gradient_norm,
-        applied=result.applied,
-        tokens_per_second=round(speed, 1),
-        milliseconds=round(seconds * 1000, 3),
-        data_milliseconds=round(result.data_seconds * 1000, 3),
-        **used,
-        **(result.load._asdict() if result.load is not None else {}),
-    )
-    log.say(
-        f"step {step}/{steps} | loss {exact(result.loss)} | lr {rates} | grad norm {result.gradient_norm:.4f} |"
-        f" {speed:,.0f} tokens/s | {seconds * 1000:.0f} ms"
-        + ("" if result.applied else f" | SKIPPED: {result.verdict}")
-    )
-
-
-def anneal(state: TrainState, training: Training, result: StepResult, log: Log) -> None:
-    before = state.annealing
-    if result.applied:
-        state.annealing = observe(training.learning_rate.adaptive, before, result.loss)
-    if state.annealing.factor != before.factor:
-        log.record("annealed", step=state.step, factor=state.annealing.factor)
-        log.say(f"step {state.step}: the loss has stopped falling, later rates times {state.annealing.factor:.3g}")
-
-
-def follow_load(state: TrainState, training: Training, read: Load | None, device: Device, log: Log) -> None:
-    """`read` by rank 0, which tells the others: all of them compute the same number of micro-steps from it."""
-    told = torch.tensor(read or (math.nan, math.nan), device=device.torch)
-    torch.distributed.broadcast(told, 0)
-    if bool(told.isnan().any()):
-        return
-    base, load, before = training.micro_steps(), Load(*told.tolist()), state.load
-    state.load = after(before, load)
-    if state.load.factor != before.factor:
-        count = micro_steps(base, training.accumulation, state.step, state.load.factor)
-        log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
-        log.say(
-            f"step {state.step}: later steps have {count} micro-steps (the GPUs compute"
-            f" {load.utilization_percent:.0f} % of the time, {load.free_memory_percent:.0f} % of their memory is free)"
-        )

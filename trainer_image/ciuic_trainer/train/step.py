@@ -50,7 +50,7 @@ class StepResult:
         return self.verdict is Verdict.GOOD
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Stepper:
     engine: Engine
     gate: NormGate
