@@ -1,0 +1,77 @@
+"""The committed checkpoint restores through S3, the agent's download and real ranks, and can be exported."""
+
+import json
+import os
+import re
+from functools import partial
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+
+import pytest
+
+from ciuic_api.contract import contract
+from ciuic_trainer.agent import memory
+from ciuic_trainer.agent.run_store import RunStore
+from ciuic_trainer.agent.store import Store
+from golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
+
+from ..agent.gateway import Gateway
+from .injections import print_places
+from .ranks import call, job
+from .test_training import bring
+
+pytestmark = pytest.mark.component
+
+PREFIX = "runs/team/golden"
+
+
+@pytest.fixture
+def store(s3: Gateway) -> Store:
+    """Return an S3 store that holds the golden run."""
+    store = Store(s3.config())
+    for file in RUN_DIRECTORY.rglob("*"):
+        if file.is_file():
+            store.put(f"{PREFIX}/{file.relative_to(RUN_DIRECTORY)}", file.read_bytes())
+    return store
+
+
+@pytest.mark.parametrize("world_size", [2, 1], ids=["same world size", "resharded"])
+def test_training_resumes_at_the_saved_step_and_data_cursor(
+    context: ForkServerContext, store: Store, tmp_path: Path, world_size: int
+) -> None:
+    with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
+        run = RunStore(store, PREFIX, world_size=world_size, contract=contract(running.training))
+        memory.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
+        attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_places, {}))
+        assert attempt.wait() == (0,) * world_size, attempt.outputs()
+    assert attempt.records("start")[0]["step"] == CHECKPOINT.step
+    assert [int(cursor) for cursor in re.findall(r"^PLACE (\d+)$", attempt.output(0), re.MULTILINE)] == NEXT_CURSORS
+    assert attempt.losses() == pytest.approx(NEXT_LOSSES, abs=1e-4)  # Processors round differently.
+
+
+def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_path: Path) -> None:
+    files = sorted(RUN_DIRECTORY.glob("steps/*/rank-?????"))
+    shards = [bytearray(file.read_bytes().replace(b"consumed_samples", b"samples_consumed")) for file in files]
+    with job(context, tmp_path, training_spec()) as running:
+        bring(running, CHECKPOINT, shards)
+        attempt = running.start(3, restore=CHECKPOINT)
+        assert attempt.wait() == (1, 1), attempt.outputs()
+    assert "missing field `$.consumed_samples`" in attempt.output(0)
+
+
+def run_export(environment: dict[str, str], arguments: list[str]) -> None:
+    from ciuic_trainer.export.__main__ import main
+
+    os.environ.update(environment)
+    main(arguments)
+
+
+def test_export_rebuilds_the_model_config(
+    context: ForkServerContext, s3: Gateway, store: Store, tmp_path: Path
+) -> None:
+    output = tmp_path / "model"
+    options = ["--endpoint", s3.endpoint, "--path-style", "--no-tokenizer"]
+    call(context, run_export, s3.environment(), [f"s3://{store.bucket}/{PREFIX}", str(output), *options])
+    config = json.loads((output / "config.json").read_text())
+    expected = {"model_type": "deepseek_v3", "kv_lora_rank": 4, "qk_nope_head_dim": 6, "max_position_embeddings": 16}
+    assert {name: config[name] for name in expected} == expected

@@ -1,0 +1,74 @@
+"""The stored names of checkpoint format version 1 never change, and stored state loads strictly."""
+
+import json
+import zlib
+
+import msgspec
+import pytest
+
+from ciuic_api.contract import contract
+from ciuic_api.lineage import Attempt, CheckpointId
+from ciuic_api.protocol import Owner
+from ciuic_api.training import Training
+from ciuic_trainer.agent.records import Damaged, read_manifest
+from ciuic_trainer.shared.shard_format import RunMetadata, convert_strictly, parse
+from ciuic_trainer.train.annealing import Annealing
+from ciuic_trainer.train.data import read_manifest as read_data_manifest
+from ciuic_trainer.train.guards import GuardState
+from ciuic_trainer.train.load import LoadState
+from ciuic_trainer.train.mixture import Mixture
+from golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
+
+MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.json").read_bytes()
+SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}/rank-00000").read_bytes())
+
+
+def test_golden_key_matches_the_job() -> None:
+    assert read_manifest(MANIFEST, CHECKPOINT).contract == contract(Training.model_validate(training_spec()))
+
+
+def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
+    config = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "head_dim": None}
+    spec = training_spec() | {"model": {"config": config, "parameters": 9, "pretrained": "/model"}}
+    assert json.loads(contract(Training.model_validate(spec)))["model"] == {"config": config, "pretrained": "/model"}
+
+
+def test_checksums_use_the_block_size_of_the_manifest() -> None:
+    record = read_manifest(MANIFEST, CHECKPOINT).shards[0]
+    blocks = [record.block(index) for index in range(len(record.crc32s))]
+    assert len(blocks) > 1
+    assert tuple(zlib.crc32(SHARD[block.start : block.stop]) for block in blocks) == record.crc32s
+
+
+def test_golden_owner_and_attempts_load() -> None:
+    owner = msgspec.json.decode((RUN_DIRECTORY / "OWNER.json").read_bytes(), type=Owner)
+    assert owner == Owner(uid="job-uid", cluster="cluster-uid", namespace="team", name="golden", attempt=2)
+    files = sorted(RUN_DIRECTORY.glob("attempts/*.json"))
+    assert tuple(msgspec.json.decode(file.read_bytes(), type=Attempt) for file in files) == LINEAGE
+
+
+def test_golden_shard_state_loads() -> None:
+    state = parse(SHARD).state
+    digest = read_data_manifest(DIRECTORY / "data").digest()
+    assert convert_strictly(state["run"], RunMetadata).data_digest == f"{digest} {digest}"
+    train = state["train"]
+    guard = convert_strictly(train["guard"], GuardState)
+    assert (guard.rate_factor, guard.skips) == (0.5, SKIPS[1:])
+    assert convert_strictly(train["mixture"], Mixture).weights == (2, 1)
+    assert convert_strictly(train["reduce_on_plateau"], Annealing) == Annealing()
+    assert convert_strictly(train["dynamic_accumulation"], LoadState) == LoadState()
+
+
+@pytest.mark.parametrize("field", ["version", "block_size_bytes"])
+def test_manifest_fields_have_no_defaults_when_read(field: str) -> None:
+    with pytest.raises(Damaged, match=rf"missing field \S+\.{field}`, unknown field \S+\.renamed`"):
+        read_manifest(MANIFEST.replace(f'"{field}":'.encode(), b'"renamed":'), CHECKPOINT)
+
+
+def test_checkpoint_name_round_trips() -> None:
+    assert CheckpointId.parse(str(CheckpointId(120, 3))) == CheckpointId(120, 3)
+
+
+@pytest.mark.parametrize("text", ["", "120", "120.a", ".a3", "-1.a3", "120.a3.json"])
+def test_malformed_checkpoint_name_is_not_parsed(text: str) -> None:
+    assert CheckpointId.parse(text) is None
