@@ -474,10 +474,10 @@ spec:
                           rule: self >= 1 && self <= 10000000000000
                       pretrained:
                         type: string
-                        description: 'Folder with config.json and safetensors files, as the hub has them: the training begins
-                          with those weights, and what the fields above do not say of the model (positions, factors) is as
-                          in that config.json. A folder in the pod, mounted with podTemplate, or `s3://bucket/folder`, with
-                          endpoint, region and keys of `checkpoint`.'
+                        description: Directory with config.json and safetensors files in Hugging Face format. Training starts
+                          from these weights. The model type and sizes must match config.json; other fields in `config`, such
+                          as rope_theta, override it. Use a directory that is mounted with podTemplate, or `s3://bucket/prefix`,
+                          which is read with the endpoint, region and credentials of `checkpoint`.
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
@@ -603,7 +603,7 @@ spec:
                         description: '`Fixed`: gradientAccumulation at every step. `ByStep`: it is the base that the stages
                           multiply. `Dynamic`: it doubles, up to fourfold, when the GPUs computed less than 60 percent of
                           the time in three steps on end and 20 percent of their memory is free; it halves when less than
-                          5 percent is.'
+                          5 percent is free, but never drops below gradientAccumulation.'
                         default: Fixed
                         enum:
                         - Fixed
@@ -2043,6 +2043,11 @@ spec:
                   tier:
                     type: string
                     description: memory or s3.
+                    enum: &id007
+                    - memory
+                    - peer
+                    - s3
+                    - none
                   at:
                     type: string
                     description: RFC 3339.
@@ -2059,6 +2064,7 @@ spec:
                   tier:
                     type: string
                     description: memory or s3.
+                    enum: *id007
                   at:
                     type: string
                     description: RFC 3339.
@@ -2097,6 +2103,10 @@ spec:
                   recoveredSeconds:
                     type: integer
                     description: From the failure to the next completed step; absent where a suspension came between.
+              announcesRestart:
+                type: boolean
+                description: True while `reason` and `message` describe the failure that caused a restart, not something the
+                  job waits for.
               ledger:
                 type: array
                 description: The newest failures and older ones that still count toward a limit, oldest first. See `kubectl
@@ -2165,6 +2175,7 @@ spec:
                       type: string
                       description: memory, peer (one pod's from its neighbour's), s3, or none; absent until ranks were let
                         go again.
+                      enum: *id007
                     lostSteps:
                       type: integer
                       description: Steps that were completed and had to be done again; absent until ranks were let go again.
@@ -2321,11 +2332,24 @@ spec:
                   description: 'A node that the job''s pods keep off: ranks failed there, or it is about to go.'
                   required:
                   - node
+                  - reason
                   - why
                   - until
                   properties:
                     node:
                       type: string
+                    reason:
+                      type: string
+                      description: Why the node is excluded. A Terminating node stays excluded for as long as it is tainted
+                        or cordoned.
+                      enum:
+                      - RepeatedFailures
+                      - GpuFault
+                      - NetworkPartition
+                      - PreflightFailed
+                      - PodNotStarted
+                      - PodLost
+                      - Terminating
                     why:
                       type: string
                       maxLength: 128
@@ -2335,12 +2359,6 @@ spec:
                     required:
                       type: boolean
                       description: 'False: no other node took the pod, so this one is only the last choice.'
-                    lost:
-                      type: boolean
-                      description: Nobody heard its pod, which says little of a node that is back.
-                    going:
-                      type: boolean
-                      description: 'It is about to be taken away: no choice at all, for as long as its taints say so.'
               paces:
                 type: array
                 description: What deadlines are computed from.
@@ -2354,6 +2372,19 @@ spec:
                   properties:
                     phase:
                       type: string
+                      description: The current activity of a rank. Progress records store the index of a member, so add new
+                        members at the end.
+                      enum:
+                      - init
+                      - compile
+                      - restore
+                      - step
+                      - eval
+                      - checkpoint
+                      - data
+                      - exit
+                      - profile
+                      - script
                     p99Milliseconds:
                       type: integer
               pacesOf:
@@ -2434,6 +2465,13 @@ spec:
                       type: string
                       description: 'Of ranks that stand still: where their stacks are kept.'
                       maxLength: 1280
+                    findings:
+                      type: array
+                      description: Stable identifiers of the problems in the message. They prevent repeated alerts for the
+                        same problem.
+                      maxItems: 4
+                      items:
+                        type: string
                     lastTransitionTime:
                       type: string
                     observedGeneration:
@@ -2448,8 +2486,8 @@ spec:
         - rule: '(!has(self.spec.training) ? [] : has(self.spec.training.data.sources) ? self.spec.training.data.sources.map(s,
             s.path) : [self.spec.training.data.path]) == (!has(oldSelf.spec.training) ? [] : has(oldSelf.spec.training.data.sources)
             ? oldSelf.spec.training.data.sources.map(s, s.path) : [oldSelf.spec.training.data.path])'
-          message: 'training.data can not be changed; delete the job and apply it again with another checkpoint.run: checkpoints
-            fit one model, data and seed'
+          message: training.data can not be changed; delete the job and apply it again with another checkpoint.run, unless
+            the same data has only moved
           fieldPath: .spec
         - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
           message: nodes can not be changed; delete the job and apply it again (it resumes from its checkpoints)
