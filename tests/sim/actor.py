@@ -15,6 +15,7 @@ from uploading import Uploading, within
 import builders
 from ciuic_api.lineage import CheckpointId, Skip, fork_steps
 from ciuic_api.names import SPARE
+from ciuic_api.phases import Phase
 from ciuic_api.protocol import (
     AGENT_RESTARTED,
     RANKS_REMAIN,
@@ -62,7 +63,7 @@ class Ranks:
     exit_code: int | None = None
     ready: bool = False
     """Loaded, and waiting for its peers."""
-    phase: str = "compile"
+    phase: Phase = Phase.COMPILE
     """Until the first step, for which all have to meet."""
     moved_at: float = 0.0
     left_out: frozenset[Skip] = frozenset()
@@ -376,7 +377,7 @@ class Actor:
         """All ranks of the attempt made this step."""
         ranks = self.ranks
         assert ranks is not None
-        ranks.step, ranks.phase, ranks.moved_at = step, "step", self.cluster.clock.now
+        ranks.step, ranks.phase, ranks.moved_at = step, Phase.STEP, self.cluster.clock.now
         last = step >= self.cluster.steps
         persist = step % self.cluster.persist_every == 0 or last
         if persist or step % self.cluster.memory_every == 0:

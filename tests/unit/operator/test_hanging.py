@@ -34,7 +34,7 @@ def learned(**fields: Any) -> JobStatus:
 
 
 def stands(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
-    rank = RankState(rank=slot, phase=phase, step=17, unmoved_seconds=seconds)
+    rank = RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds)
     return trains(slot, ranks=(rank,), **fields)
 
 

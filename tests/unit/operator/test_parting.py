@@ -26,7 +26,7 @@ def ending(first: Report, second: Report | None, silent_seconds: float = 0.1, **
 
 
 def standing(slot: int, seconds: float, phase: str = "step") -> Report:
-    return trains(slot, ranks=(RankState(rank=slot, phase=phase, step=17, unmoved_seconds=seconds),))
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds),))
 
 
 @pytest.mark.parametrize(
