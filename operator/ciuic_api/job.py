@@ -157,9 +157,9 @@ class JobSpec(Schema):
     ] = None
     """A script that can start under torchrun: it finds RANK, WORLD_SIZE, MASTER_ADDR and their like."""
     prefork: Prefork = Prefork.AUTO
-    """`Auto`: ranks are forked from a process of the pod that has imported torch and its like already, which saves a
-    restart those seconds. A `command` is forked when it runs a script with the image's own Python. `Never`: each rank is
-    a program of its own."""
+    """`Auto` forks ranks from a process that has already imported torch and similar packages, which makes restarts faster.
+    For a `command`, only imports at the top of a Python script, before any user code, are preloaded. `Never` starts each
+    rank as a new process."""
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
     network: Network = Network()

@@ -14,7 +14,7 @@ from ciuic_trainer.agent import store
 from ciuic_trainer.agent.run_store import RunStore
 from waiting import GUARD_SECONDS
 
-from .agents import JOB_UID, AgentProcess
+from .agents import JOB_UID, RANK_SCRIPT, AgentProcess
 from .gateway import Gateway
 from .hub import Hub
 from .runs import new_run
@@ -79,6 +79,9 @@ def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
         **changes: Any,
     ) -> AgentProcess:
         fields = {"job_uid": JOB_UID, "incarnation": incarnation, "hub_url": hub.url, "prefork": prefork} | changes
+        if prefork and "command" in changes:
+            forked = str(RANK_SCRIPT.with_name("forked_rank.py"))
+            fields["command"] = tuple(forked if part == str(RANK_SCRIPT) else part for part in changes["command"])
         agent = AgentProcess(agent_config(**fields), tmp_path / f"pod-{incarnation}", environment or {}, only_news)
         made.append(agent)
         if start:

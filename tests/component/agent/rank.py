@@ -112,7 +112,7 @@ def orphan(port: str) -> None:
 
 
 def environment(path: str) -> None:
-    """Writes down what the rank can see of its environment. What is imported here, the fork server imports for all modes."""
+    """Writes down what the rank can see of its environment."""
     import numpy
 
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)

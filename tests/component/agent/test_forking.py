@@ -139,6 +139,20 @@ async def test_a_forked_script_runs_as_python_runs_it(hub: Hub, new_agent: NewAg
     assert report.ranks[0].exit_code == 7, report.failure
 
 
+async def test_a_script_that_was_edited_does_not_get_stale_imports(
+    hub: Hub, new_agent: NewAgent, tmp_path: Path, package: Path
+) -> None:
+    (package / "accelerate" / "__init__.py").write_text("import os\nmode = os.getenv('MODE')\n")
+    script = tmp_path / "own.py"
+    script.write_text("import accelerate, signal\nprint('mode', accelerate.mode)\nsignal.pause()\n")
+    agent = new_agent(command=("python", str(script)), environment=path_with(package))
+    await started(hub, agent)
+    await agent.says("[rank 0] mode None")
+    script.write_text("import os\nos.environ['MODE'] = 'edited'\n" + script.read_text())
+    await started(hub, agent, attempt=2)
+    await agent.says("[rank 0] mode edited")
+
+
 async def test_a_traceback_begins_with_the_script(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     script = tmp_path / "own.py"
     script.write_text("import numpy\n\ndef deep():\n    raise KeyError('x')\n\ndeep()\n")

@@ -106,6 +106,7 @@ async def test_an_example_goes_on_as_if_nothing_had_happened(
     assert codes(report) == [0, 0] and [rank.step for rank in report.ranks] == [6, 6], agent.log
     assert report.metrics is not None and report.metrics.loss is not None and float(report.metrics.loss) < 5.5
     await agent.says("ZeRO stage 3: this rank holds")
+    assert "started by exec" not in agent.log
     held, whole = map(int, re.findall(r"ZeRO stage 3: this rank holds (\d+) of (\d+) parameters", agent.log)[0])
     assert held == whole // 2
     assert {"manifests/3.a1.json", "manifests/6.a1.json"} <= {*s3.objects()}

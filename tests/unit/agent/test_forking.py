@@ -6,14 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.forking import (
-    TRAINER_MODULES,
-    Program,
-    heavy_imports,
-    modules_for,
-    program,
-)
-from ciuic_trainer.shared.deepspeed_modules import IMPORTED_ON_FIRST_USE
+from ciuic_trainer.agent.forking import Program, plan_preload, program
+from ciuic_trainer.agent.script_imports import find_preload
 
 HERE = str(Path(sys.executable).parent)
 
@@ -22,10 +16,13 @@ HERE = str(Path(sys.executable).parent)
     ("text", "modules"),
     [
         ("import torch\n", ("torch",)),
-        ("import torch.nn as nn, deepspeed\n", ("torch.nn", "deepspeed", *IMPORTED_ON_FIRST_USE)),
+        ("import torch.nn as nn, deepspeed\n", ("torch.nn", "deepspeed")),
         ("from transformers.models import llama\n", ("transformers.models.llama",)),
         ("from torch import *\nfrom transformers import A, B\n", ("torch", "transformers.A", "transformers.B")),
-        ("def main():\n    import numpy\n", ("numpy",)),
+        ("def main():\n    import numpy\n", ()),
+        ("'Docstring.'\nfrom __future__ import annotations\nimport torch\n", ("torch",)),
+        ("import numpy, settings, torch\n", ("numpy",)),
+        ("import datasets\nimport torch\n", ()),
         ("import torchvision\nfrom . import torch\n", ()),
         ("# import torch\n'import torch'\n", ()),
         ("import torch\nthis is no Python", ()),
@@ -39,12 +36,21 @@ HERE = str(Path(sys.executable).parent)
         ("if __name__ == '__main__':\n    load_dotenv()\n    import torch\n", ()),
         ("import torch\nprint(f\"{'\u3000'.join('ab')}\")\n", ("torch",)),
         ("import torch\nprint(" + "+".join("1" * 900) + ")\n", ("torch",)),
-        ("import sys\nsys.path.append('lib')\nimport torch\n", ("torch",)),
+        ("import sys\nsys.path.append('lib')\nimport torch\n", ()),
         ("import os, torch\nrank = int(os.environ['RANK'])\ndef f():\n    os.environ['A'] = 'b'\n", ("torch",)),
     ],
 )
-def test_heavy_imports(text: str, modules: tuple[str, ...]) -> None:
-    assert heavy_imports(text) == modules
+def test_only_imports_before_user_code_are_preloaded(tmp_path: Path, text: str, modules: tuple[str, ...]) -> None:
+    (tmp_path / "train.py").write_text(text)
+    assert find_preload(tmp_path / "train.py", {}).names == modules
+
+
+@pytest.mark.parametrize("file", ["torch.py", "secrets.py", "lib/secrets.py"])
+def test_a_local_module_with_a_known_name_is_user_code(tmp_path: Path, file: str) -> None:
+    (tmp_path / "lib").mkdir()
+    (tmp_path / file).touch()
+    (tmp_path / "train.py").write_text("import secrets, torch")
+    assert find_preload(tmp_path / "train.py", {"PYTHONPATH": str(tmp_path / "lib")}).names == ()
 
 
 def test_programs_of_this_python(tmp_path: Path) -> None:
@@ -83,7 +89,6 @@ def test_another_python_is_not_forked(tmp_path: Path) -> None:
 def test_what_is_imported_for_a_job(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\n")
-    assert modules_for((), HERE) == TRAINER_MODULES
-    assert modules_for(("python", str(script)), HERE) == ("torch",)
-    assert modules_for(("python", "-m", "train"), HERE) == ()
-    assert modules_for(("bash", str(script)), HERE) == ()
+    assert plan_preload(("python", str(script)), {"PATH": HERE}).names == ("torch",)
+    assert plan_preload(("python", "-m", "train"), {"PATH": HERE}).names == ()
+    assert plan_preload(("bash", str(script)), {"PATH": HERE}).names == ()

@@ -1,14 +1,8 @@
-"""The program that ranks are forked from: it has imported what they import, once. Started by `forking`, never by hand.
+"""A process that imports slow packages once and forks ranks on request. See decision 0010.
 
-    python -m ciuic_trainer.agent.fork_server CHANNEL NAME...
-
-CHANNEL is the number of a SOCK_SEQPACKET socket: it carries one `Fork` with two descriptors or three, then one `Forked`.
-The first takes the rank's output. The second gives it leave to begin: an agent that has given up waiting starts another
-process in its place. The third is what rank 0 listens on. The names, of modules or of what is in them, are imported before
-anything is said; what can not be imported is left to the ranks.
-
-A forked process keeps what the parent has: one thread at most, no accelerator context. Both are looked up before each
-fork, and what can not be forked is refused, for the agent to start it by exec.
+Its arguments are the descriptor of a SOCK_SEQPACKET socket and the dotted names to preload. Each `Fork` request carries two or
+three descriptors: the rank's output, a pipe on which the agent permits the rank to start, and rank 0's rendezvous listener.
+The reply is `Forked`. If a forked rank could differ from a new process, the server refuses and the agent uses exec.
 """
 
 import atexit
@@ -17,18 +11,21 @@ import gc
 import io
 import os
 import pkgutil
-import random
 import runpy
 import socket
 import sys
 import types
 from collections.abc import Sequence
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
 from types import TracebackType
 from typing import NoReturn
 
 import msgspec
 
 from ciuic_trainer.shared import chaos, collectives, ptracers, rank_env
+
+from .script_imports import ImportInputs
 
 MAX_MESSAGE_BYTES = 1 << 20
 OWN_FRAMES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
@@ -41,10 +38,12 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
     """Run as `python -m` does; empty for a script."""
     script: str = ""
     arguments: tuple[str, ...] = ()
-    environ: dict[str, str]
-    """The whole environment."""
-    threads: int
-    """For the rank's arithmetic: the import was made with one."""
+    command: tuple[str, ...]
+    """The full command line, for `sys.orig_argv`."""
+    environ_changes: dict[str, str | None]
+    """The variables that differ from those the server was started with. None removes a variable."""
+    threads: int | None = None
+    """The number of intra-op threads to set in torch; None keeps the number that torch chose."""
 
 
 class Forked(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,8 +58,10 @@ def main(arguments: Sequence[str]) -> NoReturn:
     channel = socket.socket(fileno=int(arguments[0]))
     _name("fork-server")
     gc.disable()  # an import makes a million objects and no garbage: looking for it takes a fifth of the time
-    for name in arguments[1:]:
-        _import_if_possible(name)
+    inputs = ImportInputs()
+    with inputs.record():
+        import_error = _preload(arguments[1:])
+    _stop_thread_pools()
     gc.freeze()  # what is there now is never collected: the pages stay shared with the ranks
     gc.enable()
     channel.send(msgspec.json.encode(Forked()))
@@ -69,7 +70,10 @@ def main(arguments: Sequence[str]) -> NoReturn:
         if not message:
             os._exit(0)  # the agent has ended; letting go of what is frozen would take longer and say more
         fork = msgspec.json.decode(message, type=Fork)
-        answer = Forked(refused=_obstacle())
+        refusal = import_error or _obstacle()
+        if fork.script and not refusal:
+            refusal = inputs.find_conflict(_find_import_directory(fork), fork.environ_changes)
+        answer = Forked(refused=refusal)
         if not answer.refused:
             pid = _forked_twice(fork.name)
             if pid == 0:
@@ -81,11 +85,32 @@ def main(arguments: Sequence[str]) -> NoReturn:
         channel.send(msgspec.json.encode(answer))
 
 
-def _import_if_possible(name: str) -> None:
-    try:
-        pkgutil.resolve_name(name)
-    except Exception as error:  # noqa: BLE001 - whatever it is, the rank's own import says it better
-        print(f"fork server: {name} is not imported ahead: {error!r}", file=sys.stderr, flush=True)
+def _preload(names: Sequence[str]) -> str:
+    """Import the names in order. Return the first error, or an empty string."""
+    for name in names:
+        try:
+            pkgutil.resolve_name(name)
+        except Exception as error:  # noqa: BLE001 - the rank repeats the import and reports the traceback
+            return f"{name} could not be preloaded: {error!r:.500}"
+    # Every rank would inherit buffered output and print it again.
+    sys.stdout.flush()
+    return ""
+
+
+def _stop_thread_pools() -> None:
+    """Fork once, so that only threads that are unsafe to fork remain.
+
+    OpenBLAS starts a pool when numpy is imported, stops it before a fork and restarts it at full size on demand.
+    """
+    child = os.fork()
+    if child == 0:
+        os._exit(0)
+    os.waitpid(child, 0)
+
+
+def _find_import_directory(fork: Fork) -> str:
+    """Return the directory that Python would put first on `sys.path`."""
+    return str(Path(fork.script).resolve().parent if fork.script else Path.cwd())
 
 
 def _obstacle() -> str:
@@ -131,22 +156,27 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
     os.dup2(output, 1)
     os.dup2(output, 2)
     os.close(output)
-    os.environ.clear()
-    os.environ.update(fork.environ)
+    # Variables that the preloaded modules have set must survive.
+    for name, value in fork.environ_changes.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
     if listener is not None:
         os.environ[rank_env.LISTENER] = str(listener)
-    _draw_anew()
+    _reseed_generators()
     # At its end what was frozen is let go as after exec: bindings complain of what is not, on dozens of lines.
     atexit.register(gc.unfreeze)
     ptracers.allow()
-    collectives.answer(fork.environ)
-    chaos.arm(fork.environ)
+    collectives.answer(os.environ)
+    chaos.arm(os.environ)
     torch = sys.modules.get("torch")
-    if torch is not None:
+    if torch is not None and fork.threads is not None:
         torch.set_num_threads(fork.threads)
     sys.argv = [fork.script or fork.module, *fork.arguments]
-    if fork.script:
-        sys.path[0] = os.path.dirname(os.path.realpath(fork.script))  # noqa: PTH120 - as python does it
+    sys.orig_argv = list(fork.command)
+    if not sys.flags.safe_path:
+        sys.path.insert(0, _find_import_directory(fork))
     try:
         if fork.module:
             runpy.run_module(fork.module, run_name="__main__", alter_sys=True)
@@ -165,7 +195,8 @@ def _run(script: str) -> None:
     """As python does it: its module stays. Threads and exit handlers outlive the last line, and may pickle what it defines."""
     script = os.path.abspath(script)  # noqa: PTH100 - it may change its folder
     main = types.ModuleType("__main__")
-    main.__dict__.update(__file__=script, __builtins__=builtins)
+    main.__loader__ = SourceFileLoader("__main__", script)
+    main.__dict__.update(__file__=script, __builtins__=builtins, __cached__=None, __annotations__={})
     sys.modules["__main__"] = main
     with io.open_code(script) as source:
         code = compile(source.read(), script, "exec")
@@ -177,19 +208,16 @@ def _name(name: str) -> None:
         comm.write(name[:15])
 
 
-def _draw_anew() -> None:
-    """Ranks must not draw the same numbers because they have one parent. torch starts from one seed with exec too."""
-    random.seed()
-    numpy = sys.modules.get("numpy")
-    if numpy is not None:
-        numpy.random.seed()
+def _reseed_generators() -> None:
+    """Seed the global generators from system entropy, as in a new process. Python reseeds `random` by itself."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        # Device generators do not exist yet. torch.seed() would give all of them the same seed.
+        torch.default_generator.seed()
 
 
 def _below_ours(trace: TracebackType | None) -> TracebackType | None:
     while trace is not None and trace.tb_frame.f_code.co_filename in OWN_FRAMES:
         trace = trace.tb_next
     return trace
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

@@ -5,27 +5,24 @@ A process that has imported torch, DeepSpeed and transformers once saves each la
 needed: what it can not do, or is not there to do, is done by exec.
 """
 
-import ast
 import asyncio
 import enum
 import logging
-import math
 import os
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from ciuic_trainer.shared.deepspeed_modules import IMPORTED_ON_FIRST_USE
-
 from .fork_server import MAX_MESSAGE_BYTES, Fork, Forked
+from .script_imports import Preload, find_preload
 
 logger = logging.getLogger(__name__)
 
@@ -33,12 +30,13 @@ IMPORT_SECONDS = 300.0
 """What takes longer has got stuck, and is given up: ranks that are started by exec get stuck under the watchdog's eyes."""
 ANSWER_SECONDS = 5.0
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1")
-"""Of these libraries some start their threads when they are imported, and a process with threads can not be forked."""
+"""Keeps the built-in trainer's imports from starting threads. A custom script's imports see the real values."""
 TRAINER_MODULES = ("ciuic_trainer.train.preload",)
-HEAVY_MODULES = ("torch", "deepspeed", "transformers", "accelerate", "numpy")
-"""Of what a researcher's script imports, these are worth it, and known to start no thread and open no device."""
-READ_BY_IMPORTS = ("os.environ", "environ", "sys.path")
-SETTERS = ("setdefault", "update", "insert")
+SERVER_CODE = (
+    "import sys; sys.flags.safe_path or sys.path.pop(0);"
+    " from ciuic_trainer.agent.fork_server import main; main(sys.argv[1:])"
+)
+"""Unlike `python -m`, this keeps the working directory off `sys.path`, as it is for a script."""
 
 
 class State(enum.StrEnum):
@@ -76,60 +74,17 @@ def program(command: Sequence[str], path: str) -> Program | None:
     return None
 
 
-def heavy_imports(text: str) -> tuple[str, ...]:
-    """What a script imports of heavy packages, wherever in it: `transformers.LlamaConfig`, whose module transformers loads when
-    it is asked for. None for what is no Python, as its rank will say, nor for one that sets before them what they read when they
-    are imported.
-    """
-    try:
-        tree = ast.parse(text)
-    except (SyntaxError, ValueError):
-        return ()
-    heavy = [(node.lineno, name) for node, name in _imported(tree) if name.partition(".")[0] in HEAVY_MODULES]
-    has_set = (node.lineno for node in ast.walk(tree) if isinstance(node, ast.expr) and _sets_what_imports_read(node))
-    if min(has_set, default=math.inf) < max((line for line, _ in heavy), default=0):
-        return ()
-    names = [name for _, name in heavy]
-    if any(name.partition(".")[0] == "deepspeed" for name in names):
-        names += IMPORTED_ON_FIRST_USE
-    return tuple(dict.fromkeys(names))
-
-
-def _imported(tree: ast.Module) -> Iterator[tuple[ast.stmt, str]]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from ((node, alias.name) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level == 0 and node.module:
-            yield from ((node, f"{node.module}.{alias.name}".removesuffix(".*")) for alias in node.names)
-
-
-def _sets_what_imports_read(node: ast.expr) -> bool:
-    """`os.environ["HF_HOME"] = ...`, `sys.path.insert(0, ...)` and the like."""
-    if isinstance(node, ast.Call):
-        place, _, called = _dotted(node.func).rpartition(".")
-        return called == "load_dotenv" or (called in SETTERS and place in READ_BY_IMPORTS)
-    place = _dotted(node.value if isinstance(node, ast.Subscript) else node)
-    return isinstance(getattr(node, "ctx", None), ast.Store) and place in READ_BY_IMPORTS
-
-
-def _dotted(node: ast.expr) -> str:
-    """`os.environ.update`; empty for what is no such name. `ast.unparse` fails on some f-strings, and on long sums."""
-    if isinstance(node, ast.Attribute):
-        return f"{_dotted(node.value)}.{node.attr}"
-    return node.id if isinstance(node, ast.Name) else ""
-
-
-def modules_for(command: Sequence[str], path: str) -> tuple[str, ...]:
-    """What the fork server imports for a job's command; empty: no fork server is worth it."""
-    if not command:
-        return TRAINER_MODULES
-    target = program(command, path)
+def plan_preload(command: Sequence[str], environ: Mapping[str, str]) -> Preload:
+    """Return what a fork server may import for a custom command. Without any names, ranks are started by exec."""
+    target = program(command, environ.get("PATH", os.defpath))
     if target is None or not target.script:
-        return ()
-    try:
-        return heavy_imports(Path(target.script).read_text(errors="replace"))
-    except OSError:
-        return ()
+        return Preload((), "the command does not run a script file with the image's Python")
+    return find_preload(Path(target.script), environ)
+
+
+def _parse_thread_count(environ: Mapping[str, str]) -> int:
+    threads = environ.get("OMP_NUM_THREADS", "1").split(",")[0]
+    return max(1, int(threads)) if threads.isdecimal() else 1
 
 
 class ForkServer:
@@ -138,16 +93,18 @@ class ForkServer:
     def __init__(self, modules: Sequence[str], environ: Mapping[str, str], now: float) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            command = [sys.executable, "-m", "ciuic_trainer.agent.fork_server", str(theirs.fileno())]
+            command = [sys.executable, "-c", SERVER_CODE, str(theirs.fileno())]
             process = subprocess.Popen(
                 [*command, *modules],
-                env={**environ, **ONE_THREAD},
+                env=environ,
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 start_new_session=True,
             )
         process.returncode = 0  # reaped where all children are
         self.pid: int | None = process.pid
+        self._modules = tuple(modules)
+        self._environ = dict(environ)
         self.was_ready = False
         self.state = State.IMPORTING
         self._channel: socket.socket | None = ours
@@ -196,14 +153,17 @@ class ForkServer:
             raise CannotFork(f"{command[0]} runs another program than this Python")
         if self.state is not State.READY or self._channel is None:
             raise CannotFork(f"the fork server is {self.state}")
-        threads = environ.get("OMP_NUM_THREADS", "1").split(",")[0]
+        if target.script and find_preload(Path(target.script), environ).names != self._modules:
+            self._end("the script's imports have changed")
+            raise CannotFork("the script's imports have changed")
         fork = Fork(
             name=name,
             module=target.module,
             script=target.script,
             arguments=target.arguments,
-            environ=dict(environ),
-            threads=int(threads) if threads.isdecimal() and int(threads) else 1,
+            command=tuple(command),
+            environ_changes={key: environ.get(key) for key, _ in environ.items() ^ self._environ.items()},
+            threads=None if target.script else _parse_thread_count(environ),
         )
         leave, leave_giver = os.pipe()
         try:

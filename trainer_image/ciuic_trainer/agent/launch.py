@@ -1,7 +1,7 @@
 """What the ranks of an attempt are started with: command, environment, files. Used by `runtime`."""
 
 import json
-import os
+import logging
 import random
 import socket
 import sys
@@ -22,7 +22,10 @@ from ciuic_trainer.shared.container_cpus import cpus
 from ciuic_trainer.shared.memory_tier import MemoryTier
 from ciuic_trainer.shared.rank_env import RankEnv
 
-from .forking import ForkServer, modules_for
+from .forking import ONE_THREAD, TRAINER_MODULES, ForkServer, plan_preload
+from .script_imports import Preload
+
+log = logging.getLogger(__name__)
 
 CREDENTIALS = frozenset({STORE_KEYS_ENV, *STORE_KEYS})
 """Of the checkpoint store. A job without one keeps its own."""
@@ -52,6 +55,7 @@ class Launch:
         self.evidence_folder = scratch / "evidence"
         self.log_files: list[str] = (config.training or {}).get("logFiles", [])
         self._listener: socket.socket | None = None
+        self._logged_preload: Preload | None = None
         scratch.mkdir(parents=True, exist_ok=True)
 
     @property
@@ -187,10 +191,23 @@ class Launch:
         """One that has begun to import; None: ranks are started by exec."""
         if not self._config.prefork:
             return None
-        modules = modules_for(self._config.command, self._environ.get("PATH", os.defpath))
-        if not self._config.command and (self._config.training or {}).get("precision") == "fp8":
-            modules += ("torchao.float8",)  # which the trainer's `preload` leaves out
-        return ForkServer(modules, self.environ(), time.monotonic()) if modules else None
+        if self._config.command:
+            return self._start_script_fork_server()
+        modules = list(TRAINER_MODULES)
+        if (self._config.training or {}).get("precision") == "fp8":
+            modules.append("torchao.float8")  # which the trainer's `preload` leaves out
+        return ForkServer(modules, self.environ() | ONE_THREAD, time.monotonic())
+
+    def _start_script_fork_server(self) -> ForkServer | None:
+        environ = self.environ()
+        preload = plan_preload(self._config.command, environ)
+        if preload.names:
+            log.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
+            return ForkServer(preload.names, environ, time.monotonic())
+        if preload != self._logged_preload:
+            log.info("ranks are started by exec because nothing can be preloaded: %s", preload.stop_reason)
+            self._logged_preload = preload
+        return None
 
     def _own_interface(self) -> str | None:
         """Which has the pod's address. Gloo would take what the host's name stands for, and in the network of a node that is often

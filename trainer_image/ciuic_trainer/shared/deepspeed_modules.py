@@ -1,6 +1,4 @@
-"""What DeepSpeed imports when its engine is made, imported ahead for ranks that are forked: by the trainer's `engine`, and by
-the fork server for a script that imports DeepSpeed.
-"""
+"""Modules that DeepSpeed imports when it builds an engine. The built-in trainer preloads them."""
 
 IMPORTED_ON_FIRST_USE = (
     "deepspeed.comm.mori",
