@@ -58,7 +58,7 @@ def test_a_clock_that_is_put_back_makes_no_pause_longer() -> None:
 
 def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
     """Repeat the failure until the job fails. Return the correlated backoffs in seconds and the last plan."""
-    backoffs = []
+    backoffs: list[float] = []
     for _ in range(40):
         plan = planner.plan(seen)
         if plan.status.state is State.FAILED:
