@@ -1256,9 +1256,9 @@ spec:
                   maxLength: 4096
               prefork:
                 type: string
-                description: '`Auto`: ranks are forked from a process of the pod that has imported torch and its like already,
-                  which saves a restart those seconds. A `command` is forked when it runs a script with the image''s own Python.
-                  `Never`: each rank is a program of its own.'
+                description: '`Auto` forks ranks from a process that has already imported torch and similar packages, which
+                  makes restarts faster. For a `command`, only imports at the top of a Python script, before any user code,
+                  are preloaded. `Never` starts each rank as a new process.'
                 default: Auto
                 enum:
                 - Auto
