@@ -5,16 +5,19 @@ current one; what an ancestor wrote beyond the step at which its successor forke
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Self
+from typing import Annotated, Self
 
 import msgspec
+
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+"""JSON integers have no size limit. Decoding rejects those that the job status cannot store."""
 
 
 class CheckpointId(msgspec.Struct, frozen=True, order=True):
     """Order is by step first: of two checkpoints on one lineage the greater is the newer."""
 
-    step: int
-    attempt: int
+    step: Int64
+    attempt: Int64
 
     def __str__(self) -> str:
         return f"{self.step}.a{self.attempt}"
@@ -31,8 +34,8 @@ class CheckpointId(msgspec.Struct, frozen=True, order=True):
 class Skip(msgspec.Struct, frozen=True, kw_only=True):
     """Samples on which the model went wrong: whoever starts from an older checkpoint leaves them out."""
 
-    first: int = msgspec.field(name="start")
-    end: int
+    first: Int64 = msgspec.field(name="start")
+    end: Int64
     """Places in the order of the samples: [first, end)."""
     rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
     """On the learning rate, from the restored step on."""
@@ -41,8 +44,8 @@ class Skip(msgspec.Struct, frozen=True, kw_only=True):
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     """One link of the lineage. `restored` is None for an attempt that started at step 0."""
 
-    attempt: int
-    parent: int | None = None
+    attempt: Int64
+    parent: Int64 | None = None
     restored: CheckpointId | None = None
     skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
     """What the attempt was told to leave out, and the checkpoint that it restored does not know."""

@@ -5,11 +5,11 @@ one changes nothing. Unknown fields are ignored, so that two neighbouring versio
 """
 
 import enum
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
-from .lineage import Attempt, CheckpointId, Skip
+from .lineage import Attempt, CheckpointId, Int64, Skip
 from .phases import Phase
 
 PATH = "/v1/agent"
@@ -38,6 +38,9 @@ PEER_FAILED_EXIT_CODE = 76
 TERMINATED_EXIT_CODE = 143
 """Of an agent that ended as asked by TERM. With 0 the kubelet would call a pod that it evicts complete, and drop its reason."""
 
+Seconds = Annotated[float, msgspec.Meta(ge=-1e10, le=1e10)]
+"""A duration. Decoding rejects values that would overflow date arithmetic or a conversion to milliseconds."""
+
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Base of everything on the wire."""
@@ -48,17 +51,17 @@ LOADING = (Phase.INIT, Phase.DATA, Phase.RESTORE)
 
 
 class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
-    rank: int
+    rank: Int64
     phase: Phase = Phase.INIT
-    step: int = 0
+    step: Int64 = 0
     """Completed optimizer steps."""
-    micro_step: int = 0
-    unmoved_seconds: float = 0.0
-    silent_seconds: float = 0.0
+    micro_step: Int64 = 0
+    unmoved_seconds: Seconds = 0.0
+    silent_seconds: Seconds = 0.0
     """Since when it has printed nothing, of one that does not tell where it is; 0 of all others."""
-    exit_code: int | None = None
+    exit_code: Int64 | None = None
     """None while it lives; negative for a signal, as subprocess says it."""
-    work_seconds: float = 0.0
+    work_seconds: Seconds = 0.0
     """What it does itself in a micro-step, without its waits for others; 0: not known."""
 
 
@@ -66,9 +69,9 @@ class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
     """How long the ranks of this pod have stayed in one place in a phase, by their own count."""
 
     phase: Phase
-    count: int
+    count: Int64
     """Of the rank that did so most often."""
-    p99_seconds: float
+    p99_seconds: Seconds
     """Of the slowest rank."""
 
 
@@ -77,7 +80,7 @@ class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     group: str
     """The process group's backend and name, as `nccl:0`: a group may have several, and each counts its own calls."""
-    number: int
+    number: Int64
     """The first of the group is 1. Equal numbers meet."""
     operation: str
     """all_reduce, broadcast ..."""
@@ -87,7 +90,7 @@ class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
 class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Where a rank is that does not move."""
 
-    rank: int
+    rank: Int64
     process_state: str = ""
     """As /proc says it: R, S, D (in the kernel, mostly disk or network storage), T (stopped), Z."""
     cpu_share: float = 0.0
@@ -101,8 +104,8 @@ class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
 class Evidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     """What was kept of a failure: of ranks that did not move, or of one that ended badly."""
 
-    attempt: int
-    number: int = 0
+    attempt: Int64
+    number: Int64 = 0
     """The one that the directive asked for; 0: taken unasked, because a rank ended."""
     stacks: tuple[Stack, ...] = ()
     place: str = ""
@@ -126,13 +129,13 @@ class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     reason: str
     message: str
-    rank: int | None = None
-    exit_code: int | None = None
+    rank: Int64 | None = None
+    exit_code: Int64 | None = None
     cause: str = ""
     """The last log line that looks like an error's own sentence, if there is one."""
     fingerprint: str = ""
     """Equal for equal failures: reason, exit code and the last error line without its numbers."""
-    at_seconds_ago: float = 0.0
+    at_seconds_ago: Seconds = 0.0
     kind: FailureKind = FailureKind.OTHER
 
 
@@ -164,7 +167,7 @@ class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
     cluster: str
     namespace: str = ""
     name: str = ""
-    attempt: int = 0
+    attempt: Int64 = 0
 
 
 class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -181,12 +184,12 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Manifests that were refused, each with its reason."""
     contract: str = ""
     """Of the newest manifest, as `ciuic_api.contract` writes it; empty when there is none."""
-    scanned_attempt: int = 0
+    scanned_attempt: Int64 = 0
     """The attempt for which the run was looked at, after the ranks of the one before had ended here: what was seen
     earlier says nothing about what a restore can use. Also set when the store did not answer."""
-    claimed_attempt: int = 0
+    claimed_attempt: Int64 = 0
     """The attempt up to which this agent wrote OWNER.json."""
-    highest_attempt: int = 0
+    highest_attempt: Int64 = 0
     """That has uploaded anything; looked up while the job has no attempt of its own."""
 
 
@@ -198,7 +201,7 @@ class RestoreFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
 class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Nothing is wrong with the checkpoint, and it can not be had now, or takes long: the agent goes on, and no rank starts."""
 
-    seconds: float
+    seconds: Seconds
     why: str
 
 
@@ -206,7 +209,7 @@ class Rollback(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Asked for by the built-in trainer: the model's numbers went wrong, and from the newest checkpoint they would again."""
 
     why: str
-    to_step: int | None = None
+    to_step: Int64 | None = None
     """The newest step that is not suspect; None: no checkpoint would help, the job is to stop."""
     skip: Skip | None = None
 
@@ -224,7 +227,7 @@ class Remark(Message, frozen=True, kw_only=True, omit_defaults=True):
 
     reason: str
     message: str
-    step: int = 0
+    step: Int64 = 0
     """After how many completed steps."""
 
 
@@ -235,24 +238,24 @@ Loss = float | Literal["nan", "inf", "-inf"]
 class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
     """From rank 0's newest completed step."""
 
-    step: int
+    step: Int64
     loss: Loss | None = None
     tokens_per_second: float | None = None
     steps_per_second: float | None = None
     eval_loss: Loss | None = None
-    skipped_steps: int = 0
+    skipped_steps: Int64 = 0
     """Of the completed ones: their update was not applied."""
 
 
 class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     committed: CheckpointId | None = None
     """Newest manifest that this agent wrote (slot 0) in this attempt."""
-    pending: int = 0
-    failing_seconds: float = 0.0
+    pending: Int64 = 0
+    failing_seconds: Seconds = 0.0
     """How long uploads have been failing without a success; 0 when they do not."""
     goes_on: bool = False
     """Since the last failure S3 has taken a part of a shard: of a large one that may be all for an hour."""
-    waiting_seconds: float = 0.0
+    waiting_seconds: Seconds = 0.0
     """How long nothing has come to S3 while something waits for it."""
     message: str = ""
 
@@ -272,10 +275,10 @@ class AgentState(enum.StrEnum):
 class GpuFault(Message, frozen=True, kw_only=True, omit_defaults=True):
     """What NVIDIA's driver says against one GPU of the pod, or that it says nothing. A GPU has one for each of its errors."""
 
-    gpu: int
-    xid: int = 0
+    gpu: Int64
+    xid: Int64 = 0
     """A critical error since the attempt began, by NVIDIA's number; 0: there was none."""
-    recovery: int = 0
+    recovery: Int64 = 0
     """nvmlDeviceGpuRecoveryAction_t: what has to be done before the GPU can be used again."""
     silent: bool = False
     """The driver has not answered for 10 s, of whichever GPU: `gpu` says nothing then."""
@@ -297,16 +300,16 @@ class LogSeen(Message, frozen=True, kw_only=True, omit_defaults=True):
     name: str
     pattern: str = ""
     """What was looked for: the rule may say another thing by now."""
-    watched_seconds: float
+    watched_seconds: Seconds
     """Since when it is looked for: the start of the ranks, or of the rule."""
-    seen_seconds_ago: float | None = None
+    seen_seconds_ago: Seconds | None = None
     """The newest line; None: there was none."""
-    rank: int = 0
+    rank: Int64 = 0
     line: str = ""
     """The first line that matched, cut, and the rank that printed it."""
     kind: FailureKind = FailureKind.OTHER
     """Classification of that line before it was cut."""
-    first_seconds_ago: float = 0.0
+    first_seconds_ago: Seconds = 0.0
     stopped: bool = False
     """A line matched the rule's stop pattern."""
 
@@ -323,24 +326,24 @@ class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
 class Neighbour(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A pod that the agent pings."""
 
-    slot: int
-    incarnation: int
+    slot: Int64
+    incarnation: Int64
     listener: Listener | None = None
     """None: the operator has not heard the pod since its own start. Agents keep what they were told before."""
 
 
 class NeighbourSeen(Message, frozen=True, kw_only=True, omit_defaults=True):
-    incarnation: int
-    silent_seconds: float
+    incarnation: Int64
+    silent_seconds: Seconds
     """For how long it has been asked in vain; 0 when it answered last time."""
 
 
 class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     boot: str
     """New with each start of the agent process."""
-    sequence: int
-    incarnation: int
-    attempt: int
+    sequence: Int64
+    incarnation: Int64
+    attempt: Int64
     state: AgentState
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
