@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # The agent must not import pydantic.
 KEY_VERSION = 1
 _MAX_DIFFERENCES = 3
 _MAX_VALUE_CHARACTERS = 60
+_MAX_PATH_CHARACTERS = 200
 _UNSET = object()
 
 
@@ -102,7 +103,8 @@ def _flatten(key: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     pending = list(key.items())
     while pending:
         path, value = pending.pop()
-        if isinstance(value, Mapping):
+        # Every child repeats the path, so a hostile key with a long name could otherwise expand to gigabytes.
+        if isinstance(value, Mapping) and len(path) <= _MAX_PATH_CHARACTERS:
             pending += [(f"{path}.{name}", child) for name, child in value.items()]
         else:
             yield path, value

@@ -1,5 +1,7 @@
 """Which checkpoints fit a job, and what is said of those that do not."""
 
+import json
+
 import pytest
 
 from ciuic_api.architecture import SIZES, Model, Routing
@@ -69,3 +71,8 @@ def test_every_architecture_field_changes_the_key(name: str) -> None:
 
 def test_unsupported_key_version_is_reported() -> None:
     assert "has version 2, but this release supports version 1" in difference('{"version":2}', OURS)
+
+
+def test_children_of_a_very_long_name_are_compared_as_one_value() -> None:
+    stored = json.dumps(json.loads(OURS) | {"x" * 1000: {"a": 1, "b": 2}})
+    assert difference(stored, OURS).count("x" * 1000) == 1
