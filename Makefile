@@ -28,11 +28,11 @@ test-newest: setup ## apply the chart and the examples on the newest Kubernetes 
 gen: setup  ## write what is generated from the models: CRD, docs, install.yaml
 	$(IN_VENV) python -m tools.gen
 
-images: setup ## build both images into the local cluster
+images:     ## build both images into the local cluster
 	python3 deploy/localcluster build-image operator && python3 deploy/localcluster build-image trainer
 
-demo: setup ## a cluster, the chart, a job that trains, loses a rank and goes on
-	$(IN_VENV) python -m tools.demo
+demo:       ## start a cluster, train a small model, kill a rank and watch the job recover
+	@python3 -m tools.demo
 
 demo-down:  ## remove the demo and the local cluster; with CLUSTER=kubeconfig the demo and the operator
 	@python3 -m tools.demo down

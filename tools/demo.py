@@ -1,12 +1,13 @@
-"""`make demo`: a cluster, the chart, a job that trains, loses a rank on the way and goes on. `make demo-down` removes it.
+"""Run the demo: install the operator, start a training job, kill one rank and show the recovery.
 
-Runs on the embedded cluster (CLUSTER=local, the default) or on the current context (CLUSTER=kubeconfig: there the
-images must be pullable, and the S3 of deploy/examples/tiny.yaml reachable). Imports no package: `make demo-down` runs on
-any Python.
+CLUSTER=local (the default) uses the local cluster. CLUSTER=kubeconfig uses the current context, where the images must
+be pullable and the S3 endpoint in deploy/examples/tiny.yaml must be reachable. This module needs no third-party
+packages, so it can check the host before anything is installed.
 """
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tools.python_environment import cache_folder
+from localcluster import preflight
+from localcluster.layout import Layout
+from localcluster.output import Failure, report
+from tools.python_environment import ensure_environment
 
 ROOT = Path(__file__).parent.parent
 LOCALCLUSTER = [sys.executable, str(ROOT / "deploy" / "localcluster")]
@@ -23,8 +27,8 @@ NAMESPACE = "deepseekjob-demo"
 SYSTEM_NAMESPACE = "deepseekjob-system"
 JOB = "tiny"
 KILL_AT_STEP = 45
-LIMIT_SECONDS = 900.0
-KILL_RANK = f"""
+TIMEOUT_SECONDS = 900.0
+KILL_RANK_SCRIPT = f"""
 import os, pathlib, signal, time
 from ciuic_trainer.shared.progress import ProgressReader
 rank = None
@@ -35,153 +39,168 @@ while rank is None or rank.step < {KILL_AT_STEP}:
         rank = max((one for one in (rank, found) if one), key=lambda one: (one.attempt, one.step), default=None)
 os.kill(rank.pid, signal.SIGKILL)
 """
-"""In the pod, as the status may tell of the step when the job is nearly over."""
+"""This script runs inside the pod, because the job's status may not report the step until training is nearly done."""
 
 
-class DemoError(Exception):
-    """One sentence for the person who typed `make demo`."""
-
-
-def say(text: str) -> None:
+def print_heading(text: str) -> None:
     print(f"\n\033[1m{text}\033[0m", flush=True)
 
 
-def run(*words: str, quiet: bool = False, stdin: str | None = None) -> str:
-    """Run a command; with `quiet` its output is returned, otherwise it is shown."""
-    if shutil.which(words[0]) is None:
-        raise DemoError(f"{words[0]} is not on PATH; install it and run again")
-    done = subprocess.run(words, text=True, input=stdin, capture_output=quiet, check=False)
-    if done.returncode:
-        detail = f": {done.stderr.strip()}" if quiet else ""
-        raise DemoError(f"`{' '.join(words[:6])}` failed{detail}")
-    return done.stdout or ""
+def run(*command: str, quiet: bool = False, stdin: str | None = None) -> str:
+    """Run a command and raise Failure if it fails. With `quiet`, return its output instead of showing it."""
+    if shutil.which(command[0]) is None:
+        raise Failure(f"{command[0]} is not on PATH. Install it and try again.")
+    result = subprocess.run(command, text=True, input=stdin, capture_output=quiet, check=False)
+    if result.returncode:
+        detail = f": {result.stderr.strip()}" if quiet else ""
+        raise Failure(f"`{' '.join(command[:6])}` failed{detail}")
+    return result.stdout or ""
 
 
 def is_local() -> bool:
+    """Return whether the CLUSTER environment variable selects the local cluster."""
     choice = os.environ.get("CLUSTER", "local")
     if choice not in ("local", "kubeconfig"):
-        raise DemoError(f"CLUSTER is {choice!r}; use local (the embedded cluster) or kubeconfig (the current context)")
+        raise Failure(f"CLUSTER is {choice!r}. Use local (the local cluster) or kubeconfig (the current context).")
     return choice == "local"
 
 
-def bring_up() -> None:
-    say("1/4  A Kubernetes on this machine (compiling it takes about 15 minutes the first time, seconds later)")
-    run(*LOCALCLUSTER, "up")
-    os.environ["PATH"] = f"{cache_folder() / 'bin' / 'current'}:{os.environ['PATH']}"
-    os.environ["KUBECONFIG"] = str(cache_folder() / "run" / "admin.conf")
-    say("2/4  The operator's and the trainer's image, built into its node")
-    run(*LOCALCLUSTER, "build-image", "operator")
-    run(*LOCALCLUSTER, "build-image", "trainer")
+def start_cluster() -> None:
+    """Start the local cluster with both images, and point kubectl and helm at it."""
+    print_heading("Starting a local Kubernetes cluster and building the images (slow on the first run only)")
+    run(*LOCALCLUSTER, "up", "--build-images")
+    layout = Layout.from_environment()
+    os.environ["PATH"] = f"{layout.bin}:{os.environ['PATH']}"
+    os.environ["KUBECONFIG"] = str(layout.kubeconfig)
 
 
-def install(local: bool) -> None:
-    say(f"3/4  The chart, into namespace {SYSTEM_NAMESPACE}")
+def install_plugin() -> Path:
+    """Install `kubectl deepseek` into the cache and return its path. It runs the code in this checkout."""
+    python = ensure_environment("cli") / "bin/python"
+    plugin = Layout.from_environment().bin / "kubectl-deepseek"
+    command = ["env", f"PYTHONPATH={ROOT / 'operator'}", str(python), "-P", "-m", "ciuic_cli"]
+    plugin.parent.mkdir(parents=True, exist_ok=True)
+    plugin.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    plugin.chmod(0o755)
+    return plugin
+
+
+def install_chart(local: bool) -> None:
+    """Install or upgrade the chart and wait for the operator to be ready."""
+    print_heading(f"Installing the chart into namespace {SYSTEM_NAMESPACE}")
     chart = str(ROOT / "charts" / "deepseekjob")
-    # Helm would keep the values of an earlier release; in a cluster of one's own they name the registry of the image.
+    # Reset the values only locally. On a user's cluster, the previous values name the image registry.
     values = ["--reset-values", "--set", "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"] if local else []
-    where = ("-n", SYSTEM_NAMESPACE)
-    for release in json.loads(run("helm", "list", *where, "--pending", "-o", "json", quiet=True)):
-        # An earlier demo was killed within Helm, which refuses to touch it. Jobs and their pods live on.
-        run("helm", "uninstall", release["name"], *where, "--wait")
-    run("helm", "upgrade", "--install", "deepseekjob", chart, *where, "--create-namespace", *values, quiet=True)
-    if local:  # the tag stays the same when the image changes
+    namespace = ("-n", SYSTEM_NAMESPACE)
+    for release in json.loads(run("helm", "list", *namespace, "--pending", "-o", "json", quiet=True)):
+        # Helm cannot upgrade a release that an interrupted demo left pending. Jobs and their pods are not affected.
+        run("helm", "uninstall", release["name"], *namespace, "--wait")
+    run("helm", "upgrade", "--install", "deepseekjob", chart, *namespace, "--create-namespace", *values, quiet=True)
+    if local:  # A rebuilt image has the same tag, so the Deployment does not change.
         run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "restart", "deployment/deepseekjob", quiet=True)
     run("kubectl", "-n", SYSTEM_NAMESPACE, "rollout", "status", "deployment/deepseekjob", "--timeout=180s")
 
 
-def apply() -> None:
-    say(f"4/4  deploy/examples/tiny.yaml, into namespace {NAMESPACE}")
+def submit_job() -> None:
+    """Submit the example job to an empty namespace."""
+    print_heading(f"Submitting deploy/examples/tiny.yaml to namespace {NAMESPACE}")
     run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found", quiet=True)
     run("kubectl", "create", "namespace", NAMESPACE, quiet=True)
     examples = ROOT / "deploy" / "examples"
     run("kubectl", "-n", NAMESPACE, "apply", "-f", str(examples / "tiny-secret.yaml"))
     read = ("create", "--dry-run=client", "-o", "json", "-f", str(examples / "tiny.yaml"))
     job = json.loads(run("kubectl", "-n", NAMESPACE, *read, quiet=True))
-    # A run outlives its job: shown again, the demo begins one of its own instead of finding itself complete.
+    # Checkpoints outlive the job. Use a new run name, or a repeated demo would already be complete.
     job["spec"]["checkpoint"]["run"] = f"demo/{int(time.time())}"
     run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=json.dumps(job))
 
 
-def status() -> dict[str, Any]:
+def get_job_status() -> dict[str, Any]:
     found: dict[str, Any] = json.loads(run("kubectl", "-n", NAMESPACE, "get", "dsj", JOB, "-o", "json", quiet=True))
     return dict(found.get("status") or {})
 
 
-def kill_a_rank(over: threading.Event) -> None:
-    """SIGKILL for the rank of the pod of slot 1, after the step."""
-    while not over.wait(1.0):
-        if int(status().get("attempt") or 0) > 0:
+def kill_rank(finished: threading.Event) -> None:
+    """Send SIGKILL to rank 1 when it reaches `KILL_AT_STEP`."""
+    while not finished.wait(1.0):
+        if int(get_job_status().get("attempt") or 0) > 0:
             pod = run(
                 "kubectl", "-n", NAMESPACE, "get", "pods", "-l", "ciuic.io/slot=1", "-o", "name", quiet=True
             ).split()
-            run("kubectl", "-n", NAMESPACE, "exec", pod[-1], "--", "python", "-c", KILL_RANK, quiet=True)
+            run("kubectl", "-n", NAMESPACE, "exec", pod[-1], "--", "python", "-c", KILL_RANK_SCRIPT, quiet=True)
             return
 
 
-def watch() -> None:
-    over = threading.Event()
-    killer = threading.Thread(target=kill_a_rank, args=(over,), daemon=True)
+def watch_job(plugin: Path) -> None:
+    """Show the job's status until it finishes, and kill one rank along the way."""
+    finished = threading.Event()
+    killer = threading.Thread(target=kill_rank, args=(finished,), daemon=True)
     killer.start()
-    cli = [sys.executable, "-m", "ciuic_cli", "status", JOB, "-n", NAMESPACE, "--watch"]
+    cli = [str(plugin), "status", JOB, "-n", NAMESPACE, "--watch"]
     try:
-        subprocess.run(cli, timeout=LIMIT_SECONDS, check=False)
+        subprocess.run(cli, timeout=TIMEOUT_SECONDS, check=False)
     except subprocess.TimeoutExpired:
-        raise DemoError(f"the job was not complete after {int(LIMIT_SECONDS)} s; see the lines above") from None
+        raise Failure(f"The job did not complete within {TIMEOUT_SECONDS:.0f} s. See the output above.") from None
     finally:
-        over.set()
+        finished.set()
 
 
-def tell(local: bool) -> None:
-    end = status()
-    if end.get("state") != "Complete":
-        raise DemoError(f"the job ended as {end.get('state')}: {end.get('message')}")
-    failure = end.get("lastFailure") or {}
-    say("What happened")
-    print(
-        f"  The job trained to step {end['step']} of {end['totalSteps']}; loss {end['loss']}, held out {end['evalLoss']}."
-    )
-    print(f"  On the way {failure.get('message', 'nothing failed')}.")
-    print(
-        f"  It went on as attempt {end['attempt']} {failure.get('recoveredSeconds', '?')} s later, from a checkpoint."
-    )
-    say("Look around")
+def print_summary(local: bool) -> None:
+    """Print the result and commands to try next. Raise Failure if the job did not complete."""
+    status = get_job_status()
+    if status.get("state") != "Complete":
+        raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
+    failure = status.get("lastFailure") or {}
+    print_heading("Summary")
+    print(f"  The job trained to step {status['step']} of {status['totalSteps']}.")
+    print(f"  Training loss: {status['loss']}. Evaluation loss: {status['evalLoss']}.")
+    print(f"  Failure: {failure.get('message', 'none')}.")
+    print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
+    print_heading("Next steps")
+    bin_directory = shlex.quote(str(Layout.from_environment().bin))
     if local:
-        print(f"  export KUBECONFIG={os.environ['KUBECONFIG']} PATH={cache_folder() / 'bin' / 'current'}:$PATH")
+        print(f"  export KUBECONFIG={shlex.quote(os.environ['KUBECONFIG'])} PATH={bin_directory}:$PATH")
+    else:
+        print(f"  export PATH=$PATH:{bin_directory}")
     print(f"  kubectl -n {NAMESPACE} get dsj -o wide")
     print(f"  kubectl -n {NAMESPACE} describe dsj {JOB}")
     print(f"  kubectl -n {NAMESPACE} logs -l ciuic.io/job={JOB} --tail=20")
-    print("  apt install pipx && pipx install '.[cli]' && export PATH=$PATH:~/.local/bin   (two minutes)")
     print(f"  kubectl deepseek history {JOB} -n {NAMESPACE}")
     if local:
-        print("  make demo-down   removes the cluster and everything in it")
+        print("  make demo-down  # Removes the cluster and everything in it")
     else:
-        print("  make demo-down CLUSTER=kubeconfig   removes the job and the operator")
+        print("  make demo-down CLUSTER=kubeconfig  # Removes the job and the operator")
 
 
-def remove(local: bool) -> None:
+def remove_demo(local: bool) -> None:
+    """Remove the local cluster, or only the job and the operator from a user's cluster."""
     if local:
         run(*LOCALCLUSTER, "down")
-    else:  # the job first, while there is an operator to end it
+    else:  # Delete the job first, while the operator can still finalize it.
         run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found")
         run("helm", "uninstall", "deepseekjob", "-n", SYSTEM_NAMESPACE, "--ignore-not-found")
 
 
-def show(local: bool) -> None:
+def run_demo(local: bool) -> None:
     if local:
-        bring_up()
-    install(local)
-    apply()
-    say(f"The job. After step {KILL_AT_STEP} its rank 1 is killed by SIGKILL, to see it go on")
-    watch()
-    tell(local)
+        preflight.check_host(Layout.from_environment())
+        start_cluster()
+    print_heading("Installing the kubectl plugin")
+    plugin = install_plugin()
+    install_chart(local)
+    submit_job()
+    print_heading(f"Watching the job. Killing rank 1 after step {KILL_AT_STEP} to show recovery")
+    watch_job(plugin)
+    print_summary(local)
 
 
 def main() -> None:
     try:
-        action = remove if sys.argv[1:] == ["down"] else show
+        action = remove_demo if sys.argv[1:] == ["down"] else run_demo
         action(is_local())
-    except DemoError as error:
-        sys.exit(f"demo: {error}")
+    except Failure as error:
+        report(error)
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from typing import Any
 import jobs
 import yaml
 from kubernetes import client, config, watch
-from localcluster import binaries, locking
+from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from rich.progress import Progress
 from site_faults import operator_pid
@@ -40,7 +40,7 @@ from ciuic_api import agent_config, names
 from ciuic_api.protocol import Directive, Metrics, Report
 from ciuic_trainer.agent.hub_client import HubClient
 
-KWOK = binaries.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
+KWOK = go_build.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
 STAGES = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
 """Of kwok's own source: what its nodes and pods do."""
 NODES = 50

@@ -1,10 +1,9 @@
-"""Make the Python environment of the project and print its path. Called by the Makefile.
+"""Create the project's development environment and print its path.
 
-It lies in the cache folder under the digest of the lock file, so that every checkout of one version shares it, and it
-is complete once it carries its mark: an interrupted install begins again, and a second caller waits for the first.
+Each virtual environment is cached under the hash of its lock file, so checkouts with the same dependencies share it.
+A marker file is written last: an interrupted installation starts over, and concurrent callers wait for the first.
 """
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -15,50 +14,57 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parent.parent / "deploy"))
 
-from localcluster import python_packages
+from localcluster import locking, python_packages
 from localcluster.layout import Layout
-from localcluster.output import Failure, report, say
+from localcluster.output import Failure, print_message, report
 
-LOCK = Path(__file__).parent.parent / "requirements" / "dev.txt"
+REQUIREMENTS = Path(__file__).parent.parent / "requirements"
 UV = "uv==0.13.9"
 
 
 def cache_folder() -> Path:
+    """Return the project's cache directory."""
     return Layout.from_environment().cache
 
 
+def ensure_environment(name: str) -> Path:
+    """Return the virtual environment for requirements/<name>.txt, creating it if necessary."""
+    layout = Layout.from_environment()
+    lock_file = REQUIREMENTS / f"{name}.txt"
+    venv = layout.cache / f"venv-{hashlib.sha256(lock_file.read_bytes()).hexdigest()[:12]}"
+    marker = venv / ".complete"
+    with locking.exclusive(layout, f"{venv.name}.lock"):
+        if not marker.exists():
+            install(layout, lock_file, venv)
+            marker.touch()
+    return venv
+
+
+def install(layout: Layout, lock_file: Path, venv: Path) -> None:
+    """Replace `venv` with a new virtual environment that contains the packages in the lock file."""
+    uv = python_packages.install_tool(layout, UV) / "uv"
+    print_message(f"Installing the Python packages in requirements/{lock_file.name} into {venv}")
+    shutil.rmtree(venv, ignore_errors=True)
+    locations = {"UV_CACHE_DIR": str(layout.cache / "uv"), "VIRTUAL_ENV": str(venv)}
+    environment = {"UV_HTTP_TIMEOUT": "300"} | os.environ | locations
+    for arguments in (
+        ["venv", "-q", "--python", sys.executable, str(venv)],
+        ["pip", "install", "--require-hashes", "--compile-bytecode", "-r", str(lock_file)],
+    ):
+        if subprocess.run([uv, *arguments], env=environment, stdout=sys.stderr).returncode != 0:
+            raise Failure(f"Cannot install requirements/{lock_file.name}. Fix the error above and try again.")
+
+
 def main() -> None:
-    cache = cache_folder()
-    cache.mkdir(parents=True, exist_ok=True)
-    home = cache / f"venv-{hashlib.sha256(LOCK.read_bytes()).hexdigest()[:12]}"
-    mark = home / ".complete"
-    if not mark.exists():
-        with (cache / "python.lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not mark.exists():  # another call may have made it in the meantime
-                with redirect_stdout(sys.stderr):  # the path alone is the answer
-                    install(cache, home)
-                mark.touch()
-    print(home)
-
-
-def install(cache: Path, home: Path) -> None:
-    pip = python_packages.pip(Layout(cache))
-    uv = pip.with_name("uv")
-    if not uv.exists():
-        say(f"installing {UV} into {pip.parent.parent}")
-        subprocess.run([pip, "install", "-q", UV], check=True, stdout=sys.stderr)
-    say(f"installing the locked Python packages into {home} (about 6 GB, most of it torch; a minute or two)")
-    shutil.rmtree(home, ignore_errors=True)
-    env = {"UV_HTTP_TIMEOUT": "300"} | os.environ | {"UV_CACHE_DIR": str(cache / "uv"), "VIRTUAL_ENV": str(home)}
-    subprocess.run([uv, "venv", "-q", "--python", sys.executable, home], check=True, env=env, stdout=sys.stderr)
-    command = [str(uv), "pip", "install", "--require-hashes", "--compile-bytecode", "-r", str(LOCK)]
-    subprocess.run(command, check=True, env=env, stdout=sys.stderr)
-
-
-if __name__ == "__main__":
+    """Print the path of the development environment. All other output goes to stderr."""
     try:
-        main()
+        with redirect_stdout(sys.stderr):
+            venv = ensure_environment("dev")
     except Failure as failure:
         report(failure)
         sys.exit(1)
+    print(venv)
+
+
+if __name__ == "__main__":
+    main()

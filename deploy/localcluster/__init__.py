@@ -1,1 +1,1 @@
-"""The embedded one-node Kubernetes of demo and tests; `python3 deploy/localcluster` runs it."""
+"""This package runs a local Kubernetes cluster for the demo and the tests. See README.md."""

@@ -1,4 +1,4 @@
-"""Command line of the embedded Kubernetes: `python3 deploy/localcluster up | down | status | ...`, run as root."""
+"""Run a local Kubernetes cluster for the demo and the tests. Most commands require root."""
 
 from __future__ import annotations
 
@@ -9,47 +9,50 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path[0] = str(Path(__file__).resolve().parent.parent)  # so that `localcluster` is importable as a package
+sys.path[0] = str(Path(__file__).resolve().parent.parent)  # Make `localcluster` importable as a package.
 
-from localcluster import builds, cluster, images, locking, nodes  # noqa: E402
+from localcluster import builds, cluster, images, locking, nodes, preflight  # noqa: E402
 from localcluster.layout import Layout  # noqa: E402
 from localcluster.output import Failure, report  # noqa: E402
 
 
-def parser() -> argparse.ArgumentParser:
-    """All commands with their help."""
-    top = argparse.ArgumentParser(prog="localcluster", description=__doc__)
-    commands = top.add_subparsers(dest="command", required=True)
-    up = commands.add_parser("up", help="make the cluster be there; again and again is fine")
+def build_parser() -> argparse.ArgumentParser:
+    """Build the command-line parser."""
+    parser = argparse.ArgumentParser(prog="localcluster", description=__doc__)
+    commands = parser.add_subparsers(dest="command", required=True)
+    up = commands.add_parser("up", help="create or repair the cluster (safe to repeat)")
     up.add_argument(
-        "--nodes", type=int, metavar="N", help="how many nodes; default: as many as there are, at first one"
+        "--nodes", type=int, metavar="N", help="number of nodes (default: unchanged, or 1 for a new cluster)"
     )
-    down = commands.add_parser("down", help="end the cluster and remove all of it; programs and images stay cached")
+    up.add_argument("--build-images", action="store_true", help="also build the operator and trainer images")
+    commands.add_parser("check", help="check that this host can run the cluster, without changing anything")
+    down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")
     down.add_argument("--purge", action="store_true", help="delete cached images too")
-    commands.add_parser("status", help="what runs and what does not; exit code 1 unless all is ready")
+    commands.add_parser("status", help="show each component's state; exit with code 1 unless all are ready")
     commands.add_parser("env", help='print shell exports: eval "$(python3 deploy/localcluster env)"')
-    for name, text in (("start", "start one component"), ("stop", "stop one component; its data stay")):
-        commands.add_parser(name, help=text).add_argument("component", help="as `status` names it, or node2, node3 ...")
+    for name, text in (("start", "start one component"), ("stop", "stop one component and keep its data")):
+        commands.add_parser(name, help=text).add_argument(
+            "component", help="a name shown by `status`, or a node such as node2"
+        )
     build = commands.add_parser("build-image", help="build an image into the node's store")
     build.add_argument("name", help=f"{' or '.join(builds.IMAGES)}, or any image name together with --file")
     build.add_argument("--file", type=Path, help="the Dockerfile")
-    build.add_argument("--context", type=Path, help="the build context; default: the folder of the Dockerfile")
+    build.add_argument("--context", type=Path, help="the build context (default: the Dockerfile's directory)")
     build.add_argument("--build-arg", action="append", default=[], metavar="NAME=VALUE")
-    build.add_argument("--node", help="copy it onto this node too: node2, node3 ...")
-    commands.add_parser("build-images", help=f"build {' and '.join(builds.IMAGES)}")
-    return top
+    build.add_argument("--node", help="also copy the image to this node, such as node2")
+    return parser
 
 
 def build_image(layout: Layout, arguments: argparse.Namespace) -> None:
-    """Builds one image: ours by its short name, or any other with --file."""
+    """Build a project image by its short name, or any other image from the Dockerfile in --file."""
     with locking.exclusive(layout):
         for name in ("containerd", "buildkitd"):
-            cluster.start_one(layout, name)
+            cluster.start_component(layout, name)
     extra = {}
-    for given in arguments.build_arg:
-        key, equals, value = given.partition("=")
+    for assignment in arguments.build_arg:
+        key, equals, value = assignment.partition("=")
         if not equals:
-            raise Failure(f"--build-arg {given!r} has no value; write NAME=VALUE")
+            raise Failure(f"--build-arg {assignment!r} has no value. Use NAME=VALUE.")
         extra[key] = value
     with locking.exclusive(layout, "build-lock"):
         if arguments.file is not None:
@@ -57,64 +60,65 @@ def build_image(layout: Layout, arguments: argparse.Namespace) -> None:
             context = (arguments.context or dockerfile.parent).resolve()
             builds.build(layout, arguments.name, dockerfile, context, extra)
         elif arguments.name in builds.IMAGES:
-            builds.build_own(layout, arguments.name, extra)
+            builds.build_project_image(layout, arguments.name, extra)
         else:
-            raise Failure(f"{arguments.name!r} is none of {', '.join(builds.IMAGES)}; give its Dockerfile with --file")
+            raise Failure(f"Unknown image {arguments.name!r}. Use {' or '.join(builds.IMAGES)}, or pass --file.")
         if arguments.node is not None:
             _copy_image(layout, arguments.name, arguments.node)
 
 
 def _copy_image(layout: Layout, name: str, node_name: str) -> None:
-    node = nodes.named(layout, node_name)
+    node = nodes.find_by_name(layout, node_name)
     if node is None:
-        there = ", ".join(node.name for node in layout.nodes()[1:]) or "none beside node1"
-        raise Failure(f"there is no node {node_name!r} to copy to ({there}); `up --nodes 2` makes node2")
-    own = builds.IMAGES.get(name)
-    images.copy(layout, builds.full_name(own.name if own is not None else name), node)
+        available = ", ".join(node.name for node in layout.nodes()[1:]) or "none"
+        raise Failure(
+            f"Cannot copy to node {node_name!r} (additional nodes: {available}). Add nodes with `up --nodes N`."
+        )
+    project_image = builds.IMAGES.get(name)
+    images.copy(layout, builds.qualify_name(project_image.name if project_image is not None else name), node)
 
 
 def run(layout: Layout, arguments: argparse.Namespace) -> int:
-    """Carries out one command; returns the exit code."""
+    """Run the selected command and return its exit code."""
     if arguments.command == "env":
         print(f"export KUBECONFIG={shlex.quote(str(layout.kubeconfig))} PATH={shlex.quote(str(layout.bin))}:$PATH")
         return 0
-    if os.geteuid() != 0:
-        raise Failure(f"the user id is {os.geteuid()}, but containers and networks need root; run it with sudo -E")
+    preflight.require_root()
+    if arguments.command in ("check", "up"):
+        preflight.check_host(layout)
+    if arguments.command == "check":
+        return 0
     if arguments.command == "status":
-        return 0 if cluster.status(layout) else 1
+        return 0 if cluster.print_status(layout) else 1
     if arguments.command == "build-image":
         build_image(layout, arguments)
         return 0
-    if arguments.command == "build-images":
-        for name in builds.IMAGES:
-            build_image(layout, argparse.Namespace(name=name, file=None, context=None, build_arg=[], node=None))
-        return 0
     with locking.exclusive(layout):
         if arguments.command == "up":
-            cluster.up(layout, arguments.nodes)
+            cluster.up(layout, arguments.nodes, arguments.build_images)
         elif arguments.command == "down":
             cluster.down(layout, arguments.purge)
         elif arguments.command == "start":
-            cluster.start_one(layout, arguments.component)
+            cluster.start_component(layout, arguments.component)
         else:
-            cluster.stop_one(layout, arguments.component)
+            cluster.stop_component(layout, arguments.component)
     return 0
 
 
 def main() -> int:
-    """Entry point; failures become one sentence and exit code 1."""
-    arguments = parser().parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a build's client is ended with us
+    """Run the command line and report expected errors without a traceback."""
+    arguments = build_parser().parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop running builds on SIGTERM too.
     try:
         return run(Layout.from_environment(), arguments)
     except Failure as failure:
         report(failure)
         return 1
-    except BrokenPipeError:  # the reader of our output has seen enough
+    except BrokenPipeError:  # The reader, such as `head`, closed the pipe.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except KeyboardInterrupt:
-        print("interrupted; the same command continues where it stopped", file=sys.stderr)
+        print("Interrupted. Run the same command again to continue.", file=sys.stderr)
         return 130
 
 

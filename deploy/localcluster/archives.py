@@ -1,4 +1,4 @@
-"""Writes a one-layer OCI image as the tar stream that containerd imports. Called by images.py."""
+"""Write a single-layer OCI image as a tar stream that containerd can import."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ import tarfile
 from pathlib import Path
 from typing import IO, Any
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
-def sha256_of(path: Path) -> str:
-    """The digest of a file without reading it into memory."""
+def hash_file(path: Path) -> str:
+    """Return the SHA-256 digest of a file without loading it into memory."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(CHUNK):
+        while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
 
 
 def write(out: IO[bytes], name: str, layer: Path, settings: dict[str, Any], architecture: str = "amd64") -> None:
-    """Writes image `name` with an uncompressed layer tar; `settings` is the image's runtime config."""
-    layer_digest = sha256_of(layer)
+    """Write an image whose only layer is the uncompressed tar file `layer`. `settings` is its runtime configuration."""
+    layer_digest = hash_file(layer)
     config = _json(
         {
             "architecture": architecture,
@@ -46,9 +46,9 @@ def write(out: IO[bytes], name: str, layer: Path, settings: dict[str, Any], arch
             ],
         }
     )
-    described = _descriptor("application/vnd.oci.image.manifest.v1+json", manifest)
-    described["annotations"] = {"io.containerd.image.name": name}
-    index = _json({"schemaVersion": 2, "manifests": [described]})
+    descriptor = _descriptor("application/vnd.oci.image.manifest.v1+json", manifest)
+    descriptor["annotations"] = {"io.containerd.image.name": name}
+    index = _json({"schemaVersion": 2, "manifests": [descriptor]})
     with tarfile.open(fileobj=out, mode="w|") as archive:
         _add(archive, "oci-layout", _json({"imageLayoutVersion": "1.0.0"}))
         _add(archive, "index.json", index)

@@ -1,4 +1,4 @@
-"""Builds Dockerfiles with BuildKit straight into the node's image store. Called by `build-image`."""
+"""Build Dockerfiles with BuildKit directly into the first node's image store."""
 
 from __future__ import annotations
 
@@ -6,34 +6,34 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster import registries
-from localcluster.images import ctr, ensure_base, last_words
+from localcluster import background, registries
+from localcluster.images import ctr, ensure_base
 from localcluster.layout import HERE, Layout
-from localcluster.output import Failure, progress, say
+from localcluster.output import Failure, print_message, progress, run_logged
 
 ROOT = HERE.parent.parent
-# Of layers that no image has any more; those that one has do not count and are kept, so that it is built again in seconds.
-# That of torch is 6 GB, and one from before a new torch would be as many more.
+# This limit applies to layers that no image uses. Layers in use are always kept, so rebuilds take seconds.
+# One version of the PyTorch layer takes 6 GB.
 CACHE_MEGABYTES = 8_000
 
 
 @dataclass(frozen=True)
 class Image:
-    """An image of this project."""
+    """The name and Dockerfile of one of the project's images."""
 
     name: str
-    dockerfile: str  # below the checkout, which is the build context
+    dockerfile: str  # The path is relative to the repository root, which is the build context.
 
 
-# By the names that a chart without values and a job without an image ask for.
+# The demo and the tests install the chart with these image names.
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "trainer": Image("ciuic/deepseek-train:latest", "trainer_image/Dockerfile"),
 }
 
 
-def full_name(name: str) -> str:
-    """The name under which kubelet looks for it: `a/b` means docker.io/a/b:latest."""
+def qualify_name(name: str) -> str:
+    """Return the fully qualified image reference that the kubelet uses, with the default registry and tag."""
     first, _, rest = name.partition("/")
     if not rest:
         name = f"docker.io/library/{name}"
@@ -43,13 +43,13 @@ def full_name(name: str) -> str:
 
 
 def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments: dict[str, str]) -> None:
-    """Builds an ordinary Dockerfile; the image is in the node's store afterwards, unpacked."""
+    """Build a Dockerfile with the given build arguments and unpack the image into the first node's store."""
     for path in (dockerfile, context):
         if not path.exists():
-            raise Failure(f"{path} does not exist; give an existing Dockerfile with --file and folder with --context")
+            raise Failure(f"{path} does not exist. Pass a Dockerfile with --file and a directory with --context.")
     arguments = {"BASE": ensure_base(layout)} | arguments
     log = layout.log / f"build-{name.replace('/', '_').replace(':', '_')}.log"
-    with registries.for_build(layout) as registry_options:
+    with registries.prepare_build_options(layout) as registry_options:
         command = [
             str(layout.bin / "buildctl"), "--addr", f"unix://{layout.buildkit_socket}", "build",
             "--progress=plain", "--frontend=dockerfile.v0",
@@ -57,46 +57,46 @@ def build(layout: Layout, name: str, dockerfile: Path, context: Path, arguments:
             "--opt", f"filename={dockerfile.name}", "--opt", "image-resolve-mode=local",
             *(part for key, value in arguments.items() for part in ("--opt", f"build-arg:{key}={value}")),
             *registry_options,
-            "--output", f"type=image,name={full_name(name)},unpack=true,compression=zstd,compression-level=1",
+            "--output", f"type=image,name={qualify_name(name)},unpack=true,compression=zstd,compression-level=1",
         ]  # fmt: skip
-        with progress(f"image {name}") as step, log.open("w") as log_file:
-            process = subprocess.Popen(command, stdout=log_file, stderr=subprocess.STDOUT)
-            while True:
-                try:
-                    status = process.wait(0.2)
-                    break
-                except subprocess.TimeoutExpired:
-                    step.tick(last_words(log))
-                except BaseException:
-                    process.terminate()
-                    raise
+        with progress(f"Building image {name}") as step:
+            status = run_logged(command, log, step)
             if status != 0:
-                raise Failure(f"building {name} from {dockerfile} failed; mend what the log names and build again", log)
-    say(f"{full_name(name)} is in the node's image store")
+                raise Failure(f"Cannot build {name} from {dockerfile}. Fix the error in the log and try again.", log)
+    print_message(f"{qualify_name(name)} is in the node's image store")
 
 
-def build_own(layout: Layout, short: str, arguments: dict[str, str]) -> None:
-    """Builds one of this project's images from the checkout and frees the disk that its earlier versions take."""
-    image = IMAGES[short]
+def build_project_image(layout: Layout, short_name: str, arguments: dict[str, str]) -> None:
+    """Build one of `IMAGES` from the repository, then prune its previous versions."""
+    image = IMAGES[short_name]
     build(layout, image.name, ROOT / image.dockerfile, ROOT, arguments)
-    nameless = without_name(ctr(layout, "images", "ls"))
-    if nameless:
-        ctr(layout, "images", "rm", *nameless)
+    dangling = find_dangling_images(ctr(layout, "images", "ls"))
+    if dangling:
+        ctr(layout, "images", "rm", *dangling)
     buildctl(layout, "prune", "--keep-storage", str(CACHE_MEGABYTES))
 
 
-def without_name(listing: str) -> list[str]:
-    """References by id whose image has no name left, from `ctr images ls`; kubelet's plug-in makes one per image."""
+def build_project_images(layout: Layout) -> None:
+    """Build the operator and trainer images concurrently."""
+    ensure_base(layout)
+    operator = IMAGES["operator"]
+    with background.prefetch(lambda: build(layout, operator.name, ROOT / operator.dockerfile, ROOT, {})):
+        build_project_image(layout, "trainer", {})
+    build_project_image(layout, "operator", {})
+
+
+def find_dangling_images(listing: str) -> list[str]:
+    """Return the image IDs in the output of `ctr images ls` that no tag refers to."""
     digests = {fields[0]: fields[2] for line in listing.splitlines()[1:] if len(fields := line.split()) > 2}
     named = {digest for name, digest in digests.items() if not name.startswith("sha256:")}
     return [name for name, digest in digests.items() if name.startswith("sha256:") and digest not in named]
 
 
 def buildctl(layout: Layout, *arguments: str) -> None:
-    """Runs BuildKit's client."""
+    """Run `buildctl` against the cluster's BuildKit daemon."""
     command = [str(layout.bin / "buildctl"), "--addr", f"unix://{layout.buildkit_socket}", *arguments]
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode != 0:
         raise Failure(
-            f"`buildctl {' '.join(arguments)}` failed: {result.stderr.strip()}; `start buildkitd` and try again"
+            f"`buildctl {' '.join(arguments)}` failed: {result.stderr.strip()}. Run `start buildkitd` and try again."
         )

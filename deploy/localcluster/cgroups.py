@@ -1,8 +1,7 @@
-"""The control group /deepseekjob: everything of the cluster is in it, so nothing of it can be missed at the end.
+"""Manage the /deepseekjob cgroup, which contains every process of the cluster so that `down` can find them all.
 
-`system` below it holds the daemons (and what they start), `kubepods` the pods, `buildkit` image builds, `node2` and so
-on the pods of further nodes. cgroup v1 (also with a v2 hierarchy beside it) is what this was run on; v2 follows the
-kernel's documentation but has not been run.
+Its children are `system` (daemons), `kubepods` (pods), `buildkit` (image builds) and one cgroup per additional node.
+cgroup v1 and hybrid hosts are tested. cgroup v2 support follows the kernel documentation but is untested.
 """
 
 from __future__ import annotations
@@ -16,20 +15,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
-from localcluster.layout import FIRST, Node
+from localcluster.layout import FIRST_NODE, Node
 from localcluster.output import Failure
 
 GROUP = "deepseekjob"
 BUILDKIT = f"{GROUP}/buildkit"
 V2_CONTROLLERS = ("cpuset", "cpu", "io", "memory", "hugetlb", "pids")
-END_SECONDS = 15.0
-PROCESSOR_SHARE = {"cpu.shares": 4096, "cpu.weight": 400}
-"""Four times that of one process, of v1 and v2. By default all pods, daemons and builds together get no more than a single
-process of the machine gets, and a compiler or a test beside them leaves them a fraction of it."""
+TIMEOUT_SECONDS = 15.0
+CPU_WEIGHTS = {"cpu.shares": 4096, "cpu.weight": 400}
+"""The cluster gets 4 times the default CPU weight (cgroup v1 and v2). With the default, all of its pods, daemons and
+builds together would get only as much CPU as one competing process."""
 
 
-def hierarchies(mountinfo: str) -> list[Path]:
-    """Mount points of all cgroup hierarchies, from the text of /proc/self/mountinfo."""
+def parse_hierarchies(mountinfo: str) -> list[Path]:
+    """Return the mount points of all cgroup hierarchies in the contents of /proc/self/mountinfo."""
     points = []
     for line in mountinfo.splitlines():
         fields, _, rest = line.partition(" - ")
@@ -38,96 +37,101 @@ def hierarchies(mountinfo: str) -> list[Path]:
     return points
 
 
-def of(node: Node) -> str:
-    """The group of a node, in which its kubelet makes `kubepods`."""
-    return GROUP if node == FIRST else f"{GROUP}/{node.name}"
+def node_cgroup(node: Node) -> str:
+    """Return the root cgroup of a node."""
+    return GROUP if node == FIRST_NODE else f"{GROUP}/{node.name}"
 
 
-def system(node: Node) -> str:
-    """Its daemons, and what they start beside pods."""
-    return f"{of(node)}/system"
+def system_cgroup(node: Node) -> str:
+    """Return the cgroup of a node's daemons and container shims."""
+    return f"{node_cgroup(node)}/system"
 
 
-def kubepods(node: Node) -> str:
-    return f"{of(node)}/kubepods"
+def pods_cgroup(node: Node) -> str:
+    """Return the cgroup of a node's pods."""
+    return f"{node_cgroup(node)}/kubepods"
 
 
 def create(nodes: Sequence[Node]) -> None:
-    """Makes the groups in every hierarchy; harmless when they exist."""
-    for top in _hierarchies():
-        if (top / "cgroup.controllers").exists():
-            _create_v2(top, nodes)
+    """Create the cluster's cgroups in every hierarchy if they are missing."""
+    for root in _find_hierarchies():
+        if (root / "cgroup.controllers").exists():
+            _create_v2(root, nodes)
         else:
-            _create_v1(top, nodes)
-        for file, share in PROCESSOR_SHARE.items():
-            if (top / GROUP / file).exists():
-                (top / GROUP / file).write_text(str(share))
+            _create_v1(root, nodes)
+        for file, share in CPU_WEIGHTS.items():
+            if (root / GROUP / file).exists():
+                (root / GROUP / file).write_text(str(share))
 
 
-def _all(nodes: Sequence[Node]) -> list[str]:
-    return [GROUP, *(name for node in nodes for name in dict.fromkeys((of(node), system(node)))), BUILDKIT]
+def _list_groups(nodes: Sequence[Node]) -> list[str]:
+    return [
+        GROUP,
+        *(name for node in nodes for name in dict.fromkeys((node_cgroup(node), system_cgroup(node)))),
+        BUILDKIT,
+    ]
 
 
-def _create_v1(top: Path, nodes: Sequence[Node]) -> None:
-    for name in _all(nodes):
-        group = top / name
+def _create_v1(root: Path, nodes: Sequence[Node]) -> None:
+    for name in _list_groups(nodes):
+        group = root / name
         group.mkdir(exist_ok=True)
-        for file in ("cpuset.cpus", "cpuset.mems"):  # a new group has none, and could then hold no process
+        for file in ("cpuset.cpus", "cpuset.mems"):  # These start empty, which prevents processes from joining.
             setting = group / file
             if setting.exists() and not setting.read_text().strip():
                 setting.write_text((group.parent / file).read_text())
 
 
-def _create_v2(top: Path, nodes: Sequence[Node]) -> None:
-    for name in _all(nodes):
-        (top / name).mkdir(exist_ok=True)
-    for group in (top, *(top / of(node) for node in nodes)):
-        there = (group / "cgroup.controllers").read_text().split()
+def _create_v2(root: Path, nodes: Sequence[Node]) -> None:
+    for name in _list_groups(nodes):
+        (root / name).mkdir(exist_ok=True)
+    for group in (root, *(root / node_cgroup(node) for node in nodes)):
+        available = (group / "cgroup.controllers").read_text().split()
         enabled = (group / "cgroup.subtree_control").read_text().split()
-        wanted = [name for name in V2_CONTROLLERS if name in there and name not in enabled]
-        if not wanted:
+        missing = [name for name in V2_CONTROLLERS if name in available and name not in enabled]
+        if not missing:
             continue
         try:
-            (group / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in wanted))
+            (group / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in missing))
         except OSError as error:
             raise Failure(
-                f"cannot enable {', '.join(wanted)} in {group}/cgroup.subtree_control ({error.strerror}); "
-                "move the processes of that group into a group below it, then run again"
+                f"Cannot enable {', '.join(missing)} in {group}/cgroup.subtree_control ({error.strerror}). "
+                "Move the processes of that cgroup into a child cgroup and try again."
             ) from error
 
 
 def system_procs_files(node: Node) -> list[Path]:
-    """Where a daemon of that node writes its process id to belong to the cluster, and to have its share of the processors."""
-    return [top / system(node) / "cgroup.procs" for top in _hierarchies()]
+    """Return the cgroup.procs files that a daemon writes its PID to in order to join the node's cgroups."""
+    return [root / system_cgroup(node) / "cgroup.procs" for root in _find_hierarchies()]
 
 
 def kill(names: Iterable[str]) -> int:
-    """Ends every process in these groups; returns how many there were."""
-    groups = [top / name for top in _hierarchies() for name in names]
+    """Kill every process in the named cgroups and return the number of processes killed."""
+    groups = [root / name for root in _find_hierarchies() for name in names]
     killed: set[int] = set()
-    deadline = time.monotonic() + END_SECONDS
-    while pids := {pid for group in groups for pid in members(group)}:
-        for number in (signal.SIGSTOP, signal.SIGKILL):  # as a cut of the power: none lives to tell of another's end
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while pids := {pid for group in groups for pid in list_processes(group)}:
+        for number in (signal.SIGSTOP, signal.SIGKILL):  # Stop all first, so that none can report another's exit.
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
         killed |= pids
         if time.monotonic() > deadline:
-            raise Failure(f"processes {sorted(pids)} of the cluster do not end on SIGKILL; look at them with ps")
+            raise Failure(f"Processes {sorted(pids)} did not exit after SIGKILL. Inspect them with `ps`.")
         time.sleep(0.02)
     return len(killed)
 
 
-def members(group: Path) -> Iterator[int]:
-    """Process ids in a group and the groups below it; none when there is no such group."""
-    for folder, _, files in os.walk(group):
+def list_processes(group: Path) -> Iterator[int]:
+    """Yield the PIDs in a cgroup and its descendants. A missing cgroup yields nothing."""
+    for directory, _, files in os.walk(group):
         if "cgroup.procs" in files:
-            with suppress(FileNotFoundError), (Path(folder) / "cgroup.procs").open() as file:
-                yield from process_ids(file)
+            with suppress(FileNotFoundError), (Path(directory) / "cgroup.procs").open() as file:
+                yield from read_pids(file)
 
 
-def process_ids(procs: TextIO) -> list[int]:
-    """What an open cgroup.procs says; none when its group was removed after it had been opened."""
+def read_pids(procs: TextIO) -> list[int]:
+    """Read the PIDs from an open cgroup.procs file. Return an empty list if the cgroup has been removed."""
     try:
         return [int(line) for line in procs if line != "0\n"]
     except OSError as error:
@@ -137,15 +141,15 @@ def process_ids(procs: TextIO) -> list[int]:
 
 
 def remove(name: str = GROUP) -> None:
-    """Removes a group and those below it; they must be empty of processes."""
-    for top in _hierarchies():
-        for folder, _, _ in os.walk(top / name, topdown=False):
-            _remove_one(Path(folder))
+    """Remove a cgroup and its descendants, which must contain no processes."""
+    for root in _find_hierarchies():
+        for directory, _, _ in os.walk(root / name, topdown=False):
+            _remove_one(Path(directory))
 
 
 def _remove_one(group: Path) -> None:
-    deadline = time.monotonic() + END_SECONDS
-    while True:  # a group stays busy for a moment after its last process has gone
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while True:  # A cgroup stays busy briefly after its last process exits.
         try:
             group.rmdir()
             return
@@ -153,17 +157,12 @@ def _remove_one(group: Path) -> None:
             return
         except OSError as error:
             if time.monotonic() > deadline:
-                raise Failure(f"cannot remove control group {group} ({error.strerror}); it holds processes") from error
+                raise Failure(f"Cannot remove cgroup {group} ({error.strerror}). Stop its processes.") from error
             time.sleep(0.02)
 
 
-def left() -> list[Path]:
-    """Groups of the cluster that exist."""
-    return [top / GROUP for top in _hierarchies() if (top / GROUP).exists()]
-
-
-def _hierarchies() -> list[Path]:
-    points = hierarchies(Path("/proc/self/mountinfo").read_text())
+def _find_hierarchies() -> list[Path]:
+    points = parse_hierarchies(Path("/proc/self/mountinfo").read_text())
     if not points:
-        raise Failure("no cgroup hierarchy is mounted on this machine; mount one at /sys/fs/cgroup and run again")
+        raise Failure("No cgroup hierarchy is mounted. Mount one at /sys/fs/cgroup.")
     return points

@@ -1,4 +1,4 @@
-"""The daemons of the cluster in the order in which they start, with their commands, probes and what to do about them."""
+"""Define, start and stop the cluster's daemons."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from localcluster import cgroups, probes, processes
 from localcluster.layout import (
     API_PORT,
     BRIDGE_IP,
-    FIRST,
+    FIRST_NODE,
     S3_ACCESS_KEY,
     S3_PORT,
     S3_SECRET_KEY,
@@ -25,11 +25,12 @@ from localcluster.layout import (
 from localcluster.output import Failure, Progress, progress
 
 ETCD = "http://127.0.0.1:2379"
+IP_FREEBIND = 15  # This Linux socket option allows binding the bridge address before the bridge exists.
 
 
 @dataclass(frozen=True)
 class Component:
-    """One daemon. `needs` are ready before it starts; `remedy` completes "... did not become ready; "."""
+    """A daemon that starts once the components in `needs` are ready. `remedy` is shown if it fails to start."""
 
     name: str
     command: Callable[[Layout], list[str]]
@@ -38,9 +39,9 @@ class Component:
     ports: tuple[tuple[str, int], ...] = ()
     config: tuple[str, ...] = ()
     environment: tuple[tuple[str, str], ...] = ()
-    seconds: float = 240.0  # beside other heavy work a start takes minutes; a process that ends is told at once
-    node: Node = FIRST
-    remedy: str = "mend what the log says and run `up` again"
+    timeout_seconds: float = 240.0  # Startup can take minutes on a busy host. A crash is reported immediately.
+    node: Node = FIRST_NODE
+    remedy: str = "Fix the error in the log and run `up` again."
 
     def record_file(self, layout: Layout) -> Path:
         return layout.records / f"{self.name}.json"
@@ -49,7 +50,7 @@ class Component:
         return layout.log / f"{self.name}.log"
 
     def fingerprint(self, layout: Layout) -> str:
-        """Changes with the program, its arguments and its configuration files: then `up` restarts it."""
+        """Return a hash of the binary's path, arguments and configuration. `up` restarts the daemon when it changes."""
         command = self.command(layout)
         digest = hashlib.sha256(repr((command, Path(command[0]).resolve(), self.environment)).encode())
         for name in self.config:
@@ -57,16 +58,16 @@ class Component:
         return digest.hexdigest()[:16]
 
 
-def _etcd(layout: Layout) -> list[str]:
+def _etcd_command(layout: Layout) -> list[str]:
     return [
         str(layout.bin / "etcd"), "--name=localcluster", f"--data-dir={layout.run / 'etcd'}",
         f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}",
-        "--listen-peer-urls=http://127.0.0.1:2380", "--log-level=warn",
-        "--unsafe-no-fsync",  # a throw-away cluster: it survives killed processes, not a power cut
+        "--listen-peer-urls=http://127.0.0.1:2380", "--logger=zap", "--log-level=warn",
+        "--unsafe-no-fsync",  # The cluster is disposable, so it does not need to survive a power failure.
     ]  # fmt: skip
 
 
-def _apiserver(layout: Layout) -> list[str]:
+def _apiserver_command(layout: Layout) -> list[str]:
     pki = layout.pki
     return [
         str(layout.bin / "kube-apiserver"), f"--etcd-servers={ETCD}", f"--secure-port={API_PORT}",
@@ -79,12 +80,12 @@ def _apiserver(layout: Layout) -> list[str]:
         "--enable-admission-plugins=NodeRestriction",
         f"--kubelet-client-certificate={pki / 'kubelet-client.crt'}",
         f"--kubelet-client-key={pki / 'kubelet-client.key'}",
-        "--kubelet-preferred-address-types=InternalIP",  # else logs and exec look the node's name up in DNS
+        "--kubelet-preferred-address-types=InternalIP",  # Node names do not resolve in DNS.
         "--allow-privileged=true", "--endpoint-reconciler-type=lease",
     ]  # fmt: skip
 
 
-def _controller_manager(layout: Layout) -> list[str]:
+def _controller_manager_command(layout: Layout) -> list[str]:
     return [
         str(layout.bin / "kube-controller-manager"), f"--kubeconfig={layout.run / 'controller-manager.conf'}",
         f"--service-account-private-key-file={layout.pki / 'sa.key'}", f"--root-ca-file={layout.pki / 'ca.crt'}",
@@ -92,25 +93,25 @@ def _controller_manager(layout: Layout) -> list[str]:
     ]  # fmt: skip
 
 
-def _scheduler(layout: Layout) -> list[str]:
+def _scheduler_command(layout: Layout) -> list[str]:
     return [
         str(layout.bin / "kube-scheduler"), f"--kubeconfig={layout.run / 'scheduler.conf'}",
         "--leader-elect=false", "--bind-address=127.0.0.1",
     ]  # fmt: skip
 
 
-def _containerd_of(node: Node) -> Component:
-    config = _of(node, "containerd.toml")
+def _define_containerd(node: Node) -> Component:
+    config = _config_path(node, "containerd.toml")
     return Component(
-        "containerd" if node == FIRST else f"containerd-{node.name}",
+        "containerd" if node == FIRST_NODE else f"containerd-{node.name}",
         lambda layout: [str(layout.bin / "containerd"), "-c", str(layout.config / config)],
         lambda layout: probes.containerd(layout, node), config=(config,), node=node,
-        remedy="`down --purge` and `up` again begin with an empty image store when it is damaged",
+        remedy="If the image store is corrupt, reset it with `down --purge` and `up`.",
     )  # fmt: skip
 
 
-def _kubelet_of(node: Node) -> Component:
-    config = _of(node, "kubelet.yaml")
+def _define_kubelet(node: Node) -> Component:
+    config = _config_path(node, "kubelet.yaml")
 
     def command(layout: Layout) -> list[str]:
         run = layout.node_run(node)
@@ -121,26 +122,26 @@ def _kubelet_of(node: Node) -> Component:
         ]  # fmt: skip
 
     return Component(
-        "kubelet" if node == FIRST else f"kubelet-{node.name}", command, lambda layout: probes.kubelet(layout, node),
-        needs=("apiserver", _containerd_of(node).name),
+        "kubelet" if node == FIRST_NODE else f"kubelet-{node.name}", command, lambda layout: probes.kubelet(layout, node),
+        needs=("apiserver", _define_containerd(node).name),
         ports=(("0.0.0.0", node.kubelet_port), ("127.0.0.1", node.health_port)), config=(config,),
         node=node,
     )  # fmt: skip
 
 
-def _of(node: Node, file: str) -> str:
-    """The node's copy of a configuration file, below config."""
-    return file if node == FIRST else f"{node.name}/{file}"
+def _config_path(node: Node, file: str) -> str:
+    """Return the path of a node's configuration file, relative to the configuration directory."""
+    return file if node == FIRST_NODE else f"{node.name}/{file}"
 
 
 COMPONENTS = (
     Component(
-        "etcd", _etcd, probes.etcd, ports=(("127.0.0.1", 2379), ("127.0.0.1", 2380)),
-        remedy="`down` and `up` again begin with an empty cluster when its data are damaged",
+        "etcd", _etcd_command, probes.etcd, ports=(("127.0.0.1", 2379), ("127.0.0.1", 2380)),
+        remedy="If its data is corrupt, reset the cluster with `down` and `up`.",
     ),
-    _containerd_of(FIRST),
+    _define_containerd(FIRST_NODE),
     Component(
-        "apiserver", _apiserver, probes.apiserver, needs=("etcd",), ports=(("0.0.0.0", API_PORT),),
+        "apiserver", _apiserver_command, probes.apiserver, needs=("etcd",), ports=(("0.0.0.0", API_PORT),),
     ),
     Component(
         "s3",
@@ -148,7 +149,7 @@ COMPONENTS = (
                         "--quiet", "posix", str(layout.run / "s3")],
         probes.s3, ports=((BRIDGE_IP, S3_PORT),),
         environment=(("ROOT_ACCESS_KEY", S3_ACCESS_KEY), ("ROOT_SECRET_KEY", S3_SECRET_KEY)),
-        remedy="its data folder must be on a file system with extended attributes",
+        remedy="Its data directory must be on a file system with extended attributes.",
     ),
     Component(
         "buildkitd",
@@ -156,18 +157,18 @@ COMPONENTS = (
         probes.buildkitd, needs=("containerd",), config=("buildkitd.toml",),
     ),
     Component(
-        "controller-manager", _controller_manager, probes.controller_manager, needs=("apiserver",),
+        "controller-manager", _controller_manager_command, probes.controller_manager, needs=("apiserver",),
         ports=(("127.0.0.1", 10257),),
     ),
     Component(
-        "scheduler", _scheduler, probes.scheduler, needs=("apiserver",), ports=(("127.0.0.1", 10259),),
+        "scheduler", _scheduler_command, probes.scheduler, needs=("apiserver",), ports=(("127.0.0.1", 10259),),
     ),
-    _kubelet_of(FIRST),
+    _define_kubelet(FIRST_NODE),
     Component(
         "proxy",
         lambda layout: [str(layout.bin / "kube-proxy"), f"--config={layout.config / 'proxy.yaml'}"],
         probes.proxy, needs=("apiserver",), ports=(("0.0.0.0", 10256), ("127.0.0.1", 10249)),
-        config=("proxy.yaml",), remedy="iptables must work on this machine: try `iptables-save`",
+        config=("proxy.yaml",), remedy="Check that `iptables-save` works on this host.",
     ),
     Component(
         "coredns",
@@ -177,44 +178,47 @@ COMPONENTS = (
 )  # fmt: skip
 
 
-def of(node: Node) -> tuple[Component, Component]:
-    """What a node beside the first consists of, in the order in which they start."""
-    return _containerd_of(node), _kubelet_of(node)
+def list_for_node(node: Node) -> tuple[Component, Component]:
+    """Return the containerd and kubelet components of a node, in startup order."""
+    return _define_containerd(node), _define_kubelet(node)
 
 
-def every(layout: Layout) -> list[Component]:
-    """All daemons of the cluster with the nodes that it has, in the order in which they start."""
-    return [*COMPONENTS, *(component for node in layout.nodes() if node != FIRST for component in of(node))]
+def list_all(layout: Layout) -> list[Component]:
+    """Return the components of the control plane and all nodes, with dependencies first."""
+    return [
+        *COMPONENTS,
+        *(component for node in layout.nodes() if node != FIRST_NODE for component in list_for_node(node)),
+    ]
 
 
-def named(layout: Layout, name: str) -> Component:
-    """The component of that name; the error lists the names."""
-    there = every(layout)
-    for component in there:
+def get_by_name(layout: Layout, name: str) -> Component:
+    """Return the component with the given name, or raise a Failure that lists the valid names."""
+    known = list_all(layout)
+    for component in known:
         if component.name == name:
             return component
-    nodes = [node.name for node in layout.nodes() if node != FIRST]
-    raise Failure(f"there is no component {name!r}; there are {', '.join([c.name for c in there] + nodes)}")
+    nodes = [node.name for node in layout.nodes() if node != FIRST_NODE]
+    raise Failure(f"Unknown component {name!r}. Use one of: {', '.join([c.name for c in known] + nodes)}.")
 
 
-def running(layout: Layout, component: Component) -> processes.Record | None:
-    """The record of the component's process when it runs."""
+def find_process(layout: Layout, component: Component) -> processes.Record | None:
+    """Return the component's process record, or None if it is not running."""
     record = processes.read(component.record_file(layout))
-    return record if record is not None and processes.alive(record) else None
+    return record if record is not None and processes.is_alive(record) else None
 
 
 def start(layout: Layout, component: Component) -> bool:
-    """Starts the process unless it runs as it should; does not wait for it. False when there was nothing to do."""
+    """Start the component without waiting for readiness. Return False if it is already running and up to date."""
     fingerprint = component.fingerprint(layout)
-    record = running(layout, component)
+    record = find_process(layout, component)
     if record is not None and record.fingerprint == fingerprint:
-        processes.wake(record)
+        processes.resume(record)
         return False
     if record is not None:
         stop(layout, component)
-    for host, port in component.ports:
-        _check_free(component, host, port)
-    temporary = layout.run / "tmp"  # mounts that a killed daemon leaves in it are found by `down`
+    if conflicts := find_port_conflicts(component):
+        raise Failure(" ".join(conflicts))
+    temporary = layout.run / "tmp"  # `down` finds any mounts that a killed daemon leaves here.
     temporary.mkdir(parents=True, exist_ok=True)
     inherited = {name: value for name, value in os.environ.items() if name not in ("NOTIFY_SOCKET", "KUBECONFIG")}
     processes.start(
@@ -231,45 +235,48 @@ def start(layout: Layout, component: Component) -> bool:
 
 
 def stop(layout: Layout, component: Component) -> bool:
-    """Stops the process and waits until it is gone. False when it did not run."""
+    """Stop the component and wait for it to exit. Return False if it was not running."""
     return processes.stop(component.record_file(layout), component.name)
 
 
 def wait_ready(layout: Layout, component: Component) -> None:
-    """Waits until the probe succeeds; fails at once when the process ends."""
+    """Wait for the component's readiness probe to succeed. Raise Failure on timeout or if the process exits."""
 
     def probe() -> str:
-        if running(layout, component) is None:
-            raise Failure(
-                f"{component.name} ended soon after its start; {component.remedy}", component.log_file(layout)
-            )
+        if find_process(layout, component) is None:
+            raise Failure(f"{component.name} exited during startup. {component.remedy}", component.log_file(layout))
         return component.probe(layout)
 
-    with progress(f"{component.name} ready", quiet=True) as step:
+    with progress(f"Waiting for {component.name}", quiet=True) as step:
         wait(layout, component.name, probe, step)
 
 
 def wait(layout: Layout, name: str, probe: Callable[[], str], step: Progress) -> None:
-    """Polls until the probe returns ""; else says that this component did not get that far."""
-    component = named(layout, name)
-    deadline = time.monotonic() + component.seconds
-    while why := probe():
+    """Poll until the probe returns an empty string. Raise Failure after the named component's timeout."""
+    component = get_by_name(layout, name)
+    deadline = time.monotonic() + component.timeout_seconds
+    while reason := probe():
         if time.monotonic() > deadline:
             raise Failure(
-                f"{name} did not become ready within {component.seconds:.0f} s ({why}); {component.remedy}",
+                f"{name} did not become ready within {component.timeout_seconds:.0f} s ({reason}). {component.remedy}",
                 component.log_file(layout),
             )
-        step.tick(why)
+        step.tick(reason)
         time.sleep(0.1)
 
 
-def _check_free(component: Component, host: str, port: int) -> None:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError as error:
-            raise Failure(
-                f"{component.name} needs port {port} of {host}, which cannot be had ({error.strerror}); "
-                f"`ss -lntp 'sport = :{port}'` tells which process holds it: end that one and run again"
-            ) from error
+def find_port_conflicts(component: Component) -> list[str]:
+    """Return an error message for each TCP port that the component needs but cannot bind."""
+    conflicts = []
+    for host, port in component.ports:
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.setsockopt(socket.SOL_IP, IP_FREEBIND, 1)
+            try:
+                probe.bind((host, port))
+            except OSError as error:
+                conflicts.append(
+                    f"{component.name} cannot listen on {host}:{port} ({error.strerror}). "
+                    f"Find the process with `ss -lntp 'sport = :{port}'` and stop it."
+                )
+    return conflicts

@@ -1,4 +1,4 @@
-"""Fills the templates of the folder config/ for one cluster. Called by `up` before anything starts."""
+"""Render the templates in config/ for a cluster."""
 
 from __future__ import annotations
 
@@ -6,54 +6,56 @@ import shutil
 import string
 from pathlib import Path
 
-from localcluster import cgroups, layout, packages
-from localcluster.layout import FIRST, HERE, Layout, Node
+from localcluster import cgroups, packages
+from localcluster.layout import BRIDGE, BRIDGE_IP, DNS_IP, FIRST_NODE, FIRST_POD_IP, HERE, POD_CIDR, Layout, Node
 from localcluster.output import Failure
 
 PAUSE_IMAGE = "localhost/pause:1"
 
 
-OF_A_NODE = ("containerd.toml", "kubelet.yaml")
+PER_NODE_FILES = ("containerd.toml", "kubelet.yaml")
 
 
-def values(where: Layout, node: Node = FIRST) -> dict[str, str]:
-    """What the templates may use."""
+def _build_variables(layout: Layout, node: Node = FIRST_NODE) -> dict[str, str]:
+    """Return the template variables for a node."""
     runc = shutil.which("runc")
     if runc is None:
-        raise Failure("runc is not on PATH; install the package runc and run again")
+        raise Failure("runc is not on PATH. Install the runc package.")
     return {
-        "BRIDGE": layout.BRIDGE,
-        "BRIDGE_IP": layout.BRIDGE_IP,
-        "CGROUP": cgroups.of(node),
+        "BRIDGE": BRIDGE,
+        "BRIDGE_IP": BRIDGE_IP,
+        "CGROUP": cgroups.node_cgroup(node),
         "CGROUP_BUILDKIT": f"/{cgroups.BUILDKIT}",
-        "CONTAINERD_ROOT": str(where.containerd_root(node)),
-        "CONTAINERD_SOCKET": str(where.containerd_socket(node)),
-        "CNI_FOLDER": str(packages.cni_folder()),
-        "DNS_IP": layout.DNS_IP,
-        "FIRST_POD_IP": layout.FIRST_POD_IP,
+        "CONTAINERD_ROOT": str(layout.containerd_root(node)),
+        "CONTAINERD_SOCKET": str(layout.containerd_socket(node)),
+        "CNI_FOLDER": str(packages.find_cni_directory()),
+        "DNS_IP": DNS_IP,
+        "FIRST_POD_IP": FIRST_POD_IP,
         "HEALTH_PORT": str(node.health_port),
         "KUBELET_PORT": str(node.kubelet_port),
         "NODE": node.name,
-        "NODE_RUN": str(where.node_run(node)),
-        "NODE_STORE": str(where.node_store),
+        "NODE_RUN": str(layout.node_run(node)),
+        "NODE_STORE": str(layout.node_store),
         "PAUSE_IMAGE": PAUSE_IMAGE,
-        "POD_CIDR": layout.POD_CIDR,
-        "RUN": str(where.run),
+        "POD_CIDR": POD_CIDR,
+        "RUN": str(layout.run),
         "RUNC": runc,
     }
 
 
-def write(where: Layout) -> None:
-    """Writes every configuration file below run/config."""
-    filled = values(where)
-    for template in sorted((HERE / "config").iterdir()):
-        folder = where.config / "cni" if template.suffix == ".conflist" else where.config
-        _write_if_changed(folder / template.name, string.Template(template.read_text()).substitute(filled))
-    for node in where.nodes()[1:]:
-        filled = values(where, node)
-        for name in OF_A_NODE:
-            text = string.Template((HERE / "config" / name).read_text()).substitute(filled)
-            _write_if_changed(where.config / node.name / name, text)
+def write(layout: Layout, containerd_v1: bool) -> None:
+    """Render the configuration files of all nodes into `layout.config`."""
+    templates = {path.name: path.read_text() for path in (HERE / "config").iterdir()}
+    v1_template = templates.pop("containerd-v1.toml")
+    if containerd_v1:
+        templates["containerd.toml"] = v1_template
+    for name, template in templates.items():
+        directory = layout.config / "cni" if name.endswith(".conflist") else layout.config
+        _write_if_changed(directory / name, string.Template(template).substitute(_build_variables(layout)))
+    for node in layout.nodes()[1:]:
+        for name in PER_NODE_FILES:
+            text = string.Template(templates[name]).substitute(_build_variables(layout, node))
+            _write_if_changed(layout.config / node.name / name, text)
 
 
 def _write_if_changed(path: Path, text: str) -> None:

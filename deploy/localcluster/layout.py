@@ -1,4 +1,4 @@
-"""Where everything lies and which addresses the cluster has. The one place that names them; used by every module."""
+"""Define the directories, addresses and ports of the local cluster."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ API_PORT = 6443
 S3_PORT = 7070
 S3_BUCKET = "ckpt"
 S3_ACCESS_KEY = "deepseek"
-S3_SECRET_KEY = "deepseek-secret"  # a throw-away store on a bridge of this machine
+S3_SECRET_KEY = "deepseek-secret"  # The store is disposable and listens only on the local bridge.
 
 
 @dataclass(frozen=True)
 class Node:
-    """A containerd and a kubelet of its own; the network, kube-proxy and DNS are those of the machine."""
+    """A node has its own containerd and kubelet. All nodes share the host's network, kube-proxy and DNS."""
 
     number: int
 
@@ -41,45 +41,51 @@ class Node:
         return 10248 + 100 * (self.number - 1)
 
 
-FIRST = Node(1)
-"""The one that is always there, whose image store outlives `down`."""
+FIRST_NODE = Node(1)
+"""The first node always exists, and its image store is kept after `down`."""
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The folders below one cache folder."""
+    """The paths inside the cache directory."""
 
     cache: Path
 
     @classmethod
     def from_environment(cls) -> Layout:
-        given = os.environ.get("DEEPSEEKJOB_CACHE")
-        return cls(Path(given).resolve() if given else Path.home() / ".cache" / "deepseekjob")
+        """Use the cache directory in DEEPSEEKJOB_CACHE, or ~/.cache/deepseekjob by default."""
+        configured = os.environ.get("DEEPSEEKJOB_CACHE")
+        return cls(Path(configured).resolve() if configured else Path.home() / ".cache" / "deepseekjob")
 
     @property
     def store(self) -> Path:
-        """Binaries, one folder per target and version."""
+        """The directory of installed binaries, with one subdirectory per package and version."""
         return self.cache / "bin" / "store"
 
     @property
     def bin(self) -> Path:
-        """Links to the binaries of the current versions, for PATH."""
+        """The directory to add to PATH. It contains symlinks to the binaries in use."""
         return self.cache / "bin" / "current"
 
     @property
     def go(self) -> Path:
-        """Go's module and compile caches; removed when everything is built."""
+        """The directory of Go's module and build caches, which is deleted once everything is built."""
         return self.cache / "go"
 
     @property
     def node_store(self) -> Path:
-        """Images and build cache of the node. Data, not state: it outlives `down`, so that the next `up` is quick."""
+        """The directory of the first node's images and build cache, which is kept after `down`."""
         return self.cache / "node"
 
     @property
     def run(self) -> Path:
-        """All state of the live cluster."""
+        """The directory that holds all state of the running cluster."""
         return self.cache / "run"
+
+    @property
+    def version_file(self) -> Path:
+        """The file that records the Kubernetes version of the existing cluster."""
+        return self.run / "kubernetes-version"
 
     @property
     def pki(self) -> Path:
@@ -95,7 +101,7 @@ class Layout:
 
     @property
     def records(self) -> Path:
-        """One file per started process: its id and start time."""
+        """The directory that records the PID and start time of each daemon."""
         return self.run / "processes"
 
     @property
@@ -104,21 +110,21 @@ class Layout:
 
     @property
     def kubectl(self) -> list[str]:
-        """Begins a command line."""
+        """The command prefix that runs kubectl as the cluster administrator."""
         return [str(self.bin / "kubectl"), "--kubeconfig", str(self.kubeconfig)]
 
     def nodes(self) -> list[Node]:
-        """The first, and those that have a folder."""
+        """Return the first node and every additional node that has a state directory."""
         found = [folder.name.removeprefix("node") for folder in self.run.glob("node[0-9]*") if folder.is_dir()]
-        return [FIRST, *sorted((Node(int(n)) for n in found if n.isdecimal()), key=lambda node: node.number)]
+        return [FIRST_NODE, *sorted((Node(int(n)) for n in found if n.isdecimal()), key=lambda node: node.number)]
 
     def node_run(self, node: Node) -> Path:
-        """State of a node's daemons."""
-        return self.run if node == FIRST else self.run / node.name
+        """Return the state directory of a node's daemons."""
+        return self.run if node == FIRST_NODE else self.run / node.name
 
     def containerd_root(self, node: Node) -> Path:
-        """Images, and the file systems of containers."""
-        return self.node_store / "containerd" if node == FIRST else self.run / node.name / "store"
+        """Return the directory of a node's images and container file systems."""
+        return self.node_store / "containerd" if node == FIRST_NODE else self.run / node.name / "store"
 
     def containerd_socket(self, node: Node) -> Path:
         return self.node_run(node) / "containerd.sock"

@@ -1,4 +1,4 @@
-"""One command at a time may change the cluster, and one build; the others wait and say for whom. Used by __main__.py."""
+"""Serialize concurrent commands with file locks in the cache directory."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from contextlib import contextmanager
 from localcluster.layout import Layout
 from localcluster.output import Failure, progress
 
-WAIT_SECONDS = 2400.0  # longer than building everything
+TIMEOUT_SECONDS = 2400.0  # This is longer than a full build from source.
 
 
 @contextmanager
-def exclusive(layout: Layout, name: str = "lock") -> Iterator[None]:
-    """Holds a lock of the cache folder. The kernel releases it when the process ends, however it ends."""
+def exclusive(layout: Layout, name: str = "lock", waiting_for: str = "") -> Iterator[None]:
+    """Hold the named lock for the duration of the block. The kernel releases it if the process dies."""
     path = layout.cache / name
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("a+") as file:
-        if not _take(file.fileno()):
+        if not _try_lock(file.fileno()):
             file.seek(0)
-            with progress(f"waiting for process {file.read().strip() or '?'}") as step:
-                deadline = time.monotonic() + WAIT_SECONDS
-                while not _take(file.fileno()):
+            holder = f"process {file.read().strip() or '?'}"
+            with progress(f"Waiting for {waiting_for or holder}", quiet=True) as step:
+                deadline = time.monotonic() + TIMEOUT_SECONDS
+                while not _try_lock(file.fileno()):
                     if time.monotonic() > deadline:
-                        raise Failure(f"{path} has been locked for {WAIT_SECONDS:.0f} s; end the process that holds it")
-                    step.tick("one at a time")
+                        raise Failure(
+                            f"{path} has been locked for {TIMEOUT_SECONDS:.0f} s. Stop {holder} and try again."
+                        )
+                    step.tick()
                     time.sleep(0.1)
         file.truncate(0)
         file.write(f"{os.getpid()} (localcluster {' '.join(sys.argv[1:])})")
@@ -36,7 +39,7 @@ def exclusive(layout: Layout, name: str = "lock") -> Iterator[None]:
         yield
 
 
-def _take(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

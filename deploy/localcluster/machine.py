@@ -1,7 +1,4 @@
-"""What the cluster changes on the machine outside its own folder, remembered before and set back after. Used by cluster.py.
-
-Kernel settings, and folders at fixed places that containerd, kubelet and CNI make for themselves.
-"""
+"""Save and restore the host state that the cluster changes: sysctls and directories outside the cache."""
 
 from __future__ import annotations
 
@@ -13,13 +10,13 @@ from pathlib import Path
 
 from localcluster import mounts
 from localcluster.layout import Layout
-from localcluster.output import Failure, say
+from localcluster.output import Failure, print_message
 
 SYSCTL = Path("/proc/sys")
-# None: kubelet and kube-proxy set it by themselves.
+# None marks a sysctl that the kubelet or kube-proxy sets.
 SETTINGS: dict[str, str | None] = {
     "net/ipv4/ip_forward": "1",
-    "net/bridge/bridge-nf-call-iptables": "1",  # replies between pods must pass the address translation of Services
+    "net/bridge/bridge-nf-call-iptables": "1",  # Replies between pods must pass through Service NAT.
     "net/ipv4/conf/all/route_localnet": None,
     "vm/overcommit_memory": None,
     "kernel/panic": None,
@@ -27,65 +24,67 @@ SETTINGS: dict[str, str | None] = {
     "kernel/keys/root_maxkeys": None,
     "kernel/keys/root_maxbytes": None,
 }
-FOLDERS = ("/run/containerd", "/run/buildkit", "/var/lib/kubelet", "/var/lib/cni", "/var/log/containers")
+HOST_DIRECTORIES = ("/run/containerd", "/run/buildkit", "/var/lib/kubelet", "/var/lib/cni", "/var/log/containers")
 
 
 @dataclass(frozen=True)
-class Before:
-    """The machine before the cluster."""
+class HostState:
+    """The state of the host before the cluster was created."""
 
     settings: dict[str, str]
-    absent: list[str]  # folders that did not exist
+    absent: list[str]  # These directories did not exist.
 
 
-def remember(layout: Layout) -> None:
-    """Writes down how the machine is, once per cluster."""
-    file = _file(layout)
+def save_state(layout: Layout) -> None:
+    """Save the state of the host, unless it was already saved for this cluster."""
+    file = _state_file(layout)
     if file.exists():
         return
     settings = {name: (SYSCTL / name).read_text().strip() for name in SETTINGS if (SYSCTL / name).exists()}
-    before = Before(settings, [folder for folder in FOLDERS if not Path(folder).exists()])
+    before = HostState(settings, [directory for directory in HOST_DIRECTORIES if not Path(directory).exists()])
     temporary = file.with_suffix(".new")
     temporary.write_text(json.dumps(asdict(before), indent=1))
     temporary.rename(file)
 
 
-def apply_settings() -> None:
-    """Sets what is ours to set, and says so."""
+def apply_sysctls() -> None:
+    """Load br_netfilter and set the required sysctls, printing each change."""
     if not (SYSCTL / "net/bridge").exists():
-        say("loading the kernel module br_netfilter")
+        print_message("Loading the kernel module br_netfilter")
         result = subprocess.run(["modprobe", "br_netfilter"], capture_output=True, text=True)
         if not (SYSCTL / "net/bridge").exists():
             raise Failure(
-                f"the kernel module br_netfilter cannot be loaded ({result.stderr.strip() or 'no reason given'}); "
-                "use a kernel that has it"
+                f"Cannot load the kernel module br_netfilter ({result.stderr.strip() or 'no error message'}). "
+                "Use a kernel that includes it."
             )
     for name, value in SETTINGS.items():
         path = SYSCTL / name
         if value is not None and path.read_text().strip() != value:
-            say(f"setting sysctl {name.replace('/', '.')} = {value}; `down` sets it back")
+            print_message(f"Setting sysctl {name.replace('/', '.')} = {value} (`down` restores it)")
             path.write_text(value)
 
 
-def restore(layout: Layout) -> None:
-    """Sets the settings back and removes the folders that the cluster's parts made."""
-    file = _file(layout)
+def restore_state(layout: Layout) -> None:
+    """Restore the saved sysctls and remove the directories that the cluster's components created."""
+    file = _state_file(layout)
     if not file.exists():
         return
-    before = Before(**json.loads(file.read_text()))
+    before = HostState(**json.loads(file.read_text()))
     for name, value in before.settings.items():
         path = SYSCTL / name
         if path.exists() and path.read_text().strip() != value:
             path.write_text(value)
-    for folder in map(Path, before.absent):
-        mounts.unmount_below(folder)
-        if folder.exists():
-            shutil.rmtree(folder)
+    for directory in map(Path, before.absent):
+        if any(directory.glob("*d.sock")):
+            continue  # A system containerd or buildkitd has started since, and now uses this directory.
+        mounts.unmount_below(directory)
+        if directory.exists():
+            shutil.rmtree(directory)
     logs = Path("/var/log/containers")
     for link in logs.iterdir() if logs.is_dir() else ():
         if link.is_symlink() and link.readlink().is_relative_to(layout.run):
             link.unlink()
 
 
-def _file(layout: Layout) -> Path:
+def _state_file(layout: Layout) -> Path:
     return layout.run / "machine-before.json"

@@ -1,7 +1,7 @@
-"""The bridge, which also marks whose cluster this machine runs, and the removal of what CNI, kube-proxy and tests left.
+"""Manage the pod network bridge and the cluster's iptables rules.
 
-The marker is the bridge's alias, kept by the kernel: it is there exactly as long as the bridge is, whatever happens to
-files, and a second cluster (which would share the bridge, the ports and kube-proxy's chains) reads it and refuses.
+The bridge's alias records which cluster owns the host. Unlike a file, it exists exactly as long as the bridge. A
+second cluster is rejected because it would share the bridge, the ports and kube-proxy's chains.
 """
 
 from __future__ import annotations
@@ -18,76 +18,89 @@ from localcluster.layout import BRIDGE, BRIDGE_IP, POD_CIDR, Layout
 from localcluster.output import Failure
 
 ALIAS = "deepseekjob:"
-TABLES = ("iptables", "ip6tables")
-OWN_CHAINS = re.compile(r"^(KUBE-|CNI-)")
+IPTABLES_COMMANDS = ("iptables", "ip6tables")
+CLUSTER_CHAINS = re.compile(r"^(KUBE-|CNI-)")
+FORWARD_CHAIN = "CNI-DEEPSEEKJOB"  # The prefix makes `down` remove this chain with the others.
 
 
-def owner() -> Path | None:
-    """The run folder of the cluster on this machine, or None when there is no cluster."""
+def find_owner() -> Path | None:
+    """Return the state directory of the cluster on this host, or None if there is no cluster."""
     alias = Path(f"/sys/class/net/{BRIDGE}/ifalias")
     if not alias.exists():
         return None
     deadline = time.monotonic() + 2
-    while True:  # the other one may be between making the bridge and naming it
+    while True:  # A concurrent `up` may have created the bridge but not yet set its alias.
         text = alias.read_text().strip() if alias.exists() else ""
         if text.startswith(ALIAS):
             return Path(text.removeprefix(ALIAS))
         if time.monotonic() > deadline:
             raise Failure(
-                f"the network interface {BRIDGE} exists and is not of a DeepSeekJob cluster; "
-                f"remove it with `ip link delete {BRIDGE}` if nothing needs it, then run again"
+                f"The network interface {BRIDGE} already exists and belongs to other software. "
+                f"If it is unused, remove it with `ip link delete {BRIDGE}`."
             )
         time.sleep(0.05)
 
 
-def refuse_second(layout: Layout) -> None:
-    """Refuses when another cluster is on this machine."""
-    first = owner()
-    if first is not None and first != layout.run:
+def reject_other_cluster(layout: Layout) -> None:
+    """Raise Failure if a cluster from another cache directory exists on this host."""
+    existing = find_owner()
+    if existing is not None and existing != layout.run:
         raise Failure(
-            f"this machine already runs the cluster of {first}, and one machine holds one cluster; "
-            f"use that one, or end it with `DEEPSEEKJOB_CACHE={first.parent} python3 deploy/localcluster down`"
+            f"This host already runs the cluster in {existing}, and only one cluster per host is supported. "
+            f"Use it, or remove it with `DEEPSEEKJOB_CACHE={existing.parent} python3 deploy/localcluster down`."
         )
 
 
-def claim(layout: Layout) -> None:
-    """Makes the bridge in our name, or completes it."""
-    refuse_second(layout)
-    if owner() is None:
+def ensure_bridge(layout: Layout) -> None:
+    """Create or repair the bridge and mark it as owned by this cluster."""
+    reject_other_cluster(layout)
+    if find_owner() is None:
         _ip("link", "add", "name", BRIDGE, "type", "bridge")
         _ip("link", "set", BRIDGE, "alias", f"{ALIAS}{layout.run}")
-        refuse_second(layout)
+        reject_other_cluster(layout)
     prefix = POD_CIDR.split("/")[1]
     if f"inet {BRIDGE_IP}/" not in _ip("-4", "addr", "show", "dev", BRIDGE):
         _ip("addr", "add", f"{BRIDGE_IP}/{prefix}", "dev", BRIDGE)
-    # Set to itself it is fixed. Else it is the lowest of the ports' and changes as pods come and go, and a pod that has
-    # an open connection to another one keeps the old one for as long as that lives: it reaches nothing on the node.
+    # Pin the MAC address. Otherwise it follows the lowest port address and changes as pods come and go, and a pod with
+    # an open connection keeps its stale ARP entry and can no longer reach the host.
     _ip("link", "set", BRIDGE, "address", Path(f"/sys/class/net/{BRIDGE}/address").read_text().strip())
     _ip("link", "set", BRIDGE, "up")
 
 
+def allow_pod_traffic() -> None:
+    """Accept pod-to-pod traffic even if the FORWARD policy is DROP, as it is on hosts that run Docker."""
+    iptables = ["iptables", "--wait"]
+    subprocess.run([*iptables, "-N", FORWARD_CHAIN], capture_output=True)  # The chain may already exist.
+    for rule in ([FORWARD_CHAIN, "-j", "ACCEPT"], ["FORWARD", "-i", BRIDGE, "-o", BRIDGE, "-j", FORWARD_CHAIN]):
+        if subprocess.run([*iptables, "-C", *rule], capture_output=True).returncode == 0:
+            continue
+        result = subprocess.run([*iptables, "-I", *rule], capture_output=True, text=True)
+        if result.returncode != 0:
+            raise Failure(f"Cannot allow traffic between pods: {result.stderr.strip()}. Check that iptables works.")
+
+
 def delete_interfaces() -> None:
-    """Removes the pods' interfaces that hang on the bridge, then the bridge."""
+    """Delete the bridge and the pod interfaces attached to it."""
     ports = Path(f"/sys/class/net/{BRIDGE}/brif")
     for port in sorted(ports.iterdir()) if ports.exists() else []:
-        # Deleting the network namespace at the other end may remove it at the same time.
+        # The interface can disappear concurrently, when its peer's network namespace is deleted.
         if (Path("/sys/class/net") / port.name).exists():
             subprocess.run(["ip", "link", "delete", port.name], capture_output=True)
     if Path(f"/sys/class/net/{BRIDGE}").exists():
         _ip("link", "delete", BRIDGE)
 
 
-def cleaning_script(saved: str) -> str:
-    """Input for `iptables-restore --noflush` that removes the chains of CNI and kube-proxy, and what jumps to them.
+def build_cleanup_script(saved: str) -> str:
+    """Return input for `iptables-restore --noflush` that removes the CNI and kube-proxy chains and jumps to them.
 
-    `saved` is the output of iptables-save; the result is empty when there is nothing to remove.
+    `saved` is the output of iptables-save. The result is empty if there is nothing to remove.
     """
     script: list[str] = []
     table = ""
     chains: list[str] = []
     rules: list[str] = []
 
-    def close() -> None:
+    def finish_table() -> None:
         if chains or rules:
             flush = [f"-F {chain}" for chain in chains]
             delete = [f"-X {chain}" for chain in chains]
@@ -98,37 +111,36 @@ def cleaning_script(saved: str) -> str:
             table, chains, rules = line[1:], [], []
         elif line.startswith(":"):
             chain = line[1:].split(" ")[0]
-            if OWN_CHAINS.match(chain):
+            if CLUSTER_CHAINS.match(chain):
                 chains.append(chain)
         elif line.startswith("-A "):
             words = line.split(" ")
             target = words[words.index("-j") + 1] if "-j" in words else ""
-            if OWN_CHAINS.match(target) and not OWN_CHAINS.match(words[1]):
+            if CLUSTER_CHAINS.match(target) and not CLUSTER_CHAINS.match(words[1]):
                 rules.append("-D " + line[3:])
         elif line == "COMMIT":
-            close()
+            finish_table()
     return "\n".join(script) + "\n" if script else ""
 
 
-def clean_rules() -> None:
-    """Removes the chains of CNI and kube-proxy from all tables."""
-    for command in TABLES:
+def remove_chains() -> None:
+    """Remove the CNI and kube-proxy chains from all tables."""
+    for command in IPTABLES_COMMANDS:
         if shutil.which(f"{command}-save") is None:
             continue
         saved = subprocess.run([f"{command}-save"], capture_output=True, text=True)
-        script = cleaning_script(saved.stdout)
+        script = build_cleanup_script(saved.stdout)
         if script:
             result = subprocess.run([f"{command}-restore", "--noflush"], input=script, capture_output=True, text=True)
             if result.returncode != 0:
                 raise Failure(
-                    f"`{command}-restore --noflush` refused to remove the cluster's chains: {result.stderr.strip()}; "
-                    f"look at `{command}-save` and remove the chains KUBE-* and CNI-* by hand"
+                    f"`{command}-restore --noflush` cannot remove the cluster's chains: {result.stderr.strip()}. "
+                    f"Remove the KUBE-* and CNI-* chains listed by `{command}-save` manually."
                 )
 
 
-def let_pods_meet() -> None:
-    """Packets of pods pass again. A test that drops some may have been killed before it was over, and a later pod gets the same
-    address."""
+def remove_drop_rules() -> None:
+    """Remove DROP rules for pod addresses. A killed test can leave them behind, and new pods reuse the addresses."""
     if shutil.which("iptables") is None:
         return
     for chain in ("FORWARD", "OUTPUT"):
@@ -142,5 +154,5 @@ def let_pods_meet() -> None:
 def _ip(*arguments: str) -> str:
     result = subprocess.run(["ip", *arguments], capture_output=True, text=True)
     if result.returncode != 0:
-        raise Failure(f"`ip {' '.join(arguments)}` failed: {result.stderr.strip()}; run as root on a Linux machine")
+        raise Failure(f"`ip {' '.join(arguments)}` failed: {result.stderr.strip()}. Run as root on a Linux host.")
     return result.stdout

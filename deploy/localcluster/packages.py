@@ -1,21 +1,23 @@
-"""Debian packages; whoever needs some installs what is missing with `ensure`, which says so."""
+"""Install or extract Debian packages with apt."""
 
 from __future__ import annotations
 
-import fcntl
 import importlib.util
 import os
 import shutil
 import subprocess
+import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 
+from localcluster import locking
 from localcluster.layout import Layout
-from localcluster.output import Failure, say
+from localcluster.output import Failure, print_message, progress
 
 CNI_FOLDERS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 
-# package -> a command it brings (looked up on PATH), a file below one of CNI_FOLDERS, or a module of Python
-NEEDED = {
+# Each package maps to something it provides: a command, a CNI plugin ("cni:") or a Python module ("python:").
+CLUSTER_PACKAGES = {
     "runc": "runc",
     "containernetworking-plugins": "cni:bridge",
     "iproute2": "ip",
@@ -25,51 +27,75 @@ NEEDED = {
     "mount": "umount",
     "util-linux": "nsenter",
 }
-NEEDED_FOR_BASE_IMAGE = {"debootstrap": "debootstrap", "wget": "wget", "gpgv": "gpgv"}
+BASE_IMAGE_TOOLS = {"debootstrap": "debootstrap", "wget": "wget", "gpgv": "gpgv"}
 
 
-def ensure(layout: Layout, needed: dict[str, str]) -> None:
-    """Installs the packages whose evidence is missing on this machine. One process at a time: apt would refuse the others."""
-    layout.cache.mkdir(parents=True, exist_ok=True)
-    with (layout.cache / "apt.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        _install(layout, needed)
+@dataclass(frozen=True)
+class AptPackage:
+    """A distribution package whose executables are extracted into the cache, so that no system service starts."""
+
+    name: str
+    executables: tuple[str, ...]
+
+    @property
+    def key(self) -> str:
+        """The name of the cache directory."""
+        return f"{self.name}-apt"
 
 
-def _install(layout: Layout, needed: dict[str, str]) -> None:
-    missing = [package for package, evidence in needed.items() if not _present(evidence)]
-    if not missing:
-        return
-    names = " ".join(missing)
-    if shutil.which("apt-get") is None:
-        raise Failure(f"this machine lacks {names} (Debian's names) and has no apt-get; install them and run again")
-    say(f"installing Debian packages: {names}")
+def ensure(layout: Layout, required: dict[str, str]) -> None:
+    """Install the missing packages. `required` has the same format as `CLUSTER_PACKAGES`."""
+    with locking.exclusive(layout, "apt.lock"):
+        missing = [package for package, provided in required.items() if not _is_available(provided)]
+        if not missing:
+            return
+        names = " ".join(missing)
+        if shutil.which("apt-get") is None:
+            raise Failure(f"apt-get is not available. Install the equivalents of these Debian packages: {names}.")
+        print_message(f"Installing Debian packages: {names}")
+        _run_apt(layout, "update")
+        _run_apt(layout, "install", "-y", "--no-install-recommends", *missing)
+    for package in missing:
+        if not _is_available(required[package]):
+            raise Failure(f"{package} is installed, but {required[package]} was not found. Check PATH.")
+
+
+def extract(layout: Layout, package: AptPackage, destination: Path) -> None:
+    """Download a package and move its executables into `destination`. apt verifies the download."""
+    with (
+        locking.exclusive(layout, "apt.lock"),
+        progress(f"Downloading {package.name}"),
+        tempfile.TemporaryDirectory(dir=destination) as extracted,
+    ):
+        _run_apt(layout, "update")
+        _run_apt(layout, "download", package.name, cwd=extracted)
+        (archive,) = Path(extracted).glob("*.deb")
+        subprocess.run(["dpkg-deb", "--extract", archive, extracted], check=True)
+        for name in package.executables:
+            Path(extracted, "usr/bin", name).rename(destination / name)
+
+
+def _run_apt(layout: Layout, *arguments: str, cwd: str | None = None) -> None:
     log = layout.cache / "apt.log"
+    command = ["apt-get", "-q", "-o", "DPkg::Lock::Timeout=600", *arguments]
     environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
     with log.open("w") as file:
-        for command in (
-            ["apt-get", "update", "-q"],
-            ["apt-get", "-o", "DPkg::Lock::Timeout=600", "install", "-q", "-y", "--no-install-recommends", *missing],
-        ):
-            status = subprocess.run(command, env=environment, stdout=file, stderr=subprocess.STDOUT).returncode
-            if status != 0:
-                raise Failure(f"`{' '.join(command)}` ended with {status}; repair apt and run again", log)
-    still = [package for package in missing if not _present(needed[package])]
-    if still:
-        raise Failure(f"{' '.join(still)} installed but {needed[still[0]]} is not found; check PATH", log)
+        status = subprocess.run(command, cwd=cwd, env=environment, stdout=file, stderr=subprocess.STDOUT).returncode
+    if status != 0:
+        raise Failure(f"`{' '.join(command)}` exited with code {status}. Fix the error in the log and try again.", log)
 
 
-def cni_folder() -> Path:
-    """The folder with the CNI plug-ins."""
-    for folder in CNI_FOLDERS:
-        if (folder / "bridge").exists():
-            return folder
-    raise Failure(f"no CNI plug-in `bridge` in {' or '.join(map(str, CNI_FOLDERS))}; install the plug-ins there")
+def find_cni_directory() -> Path:
+    """Return the directory that contains the CNI plugins."""
+    for directory in CNI_FOLDERS:
+        if (directory / "bridge").exists():
+            return directory
+    raise Failure(f"The CNI plugin `bridge` is not in {' or '.join(map(str, CNI_FOLDERS))}. Install it there.")
 
 
-def _present(evidence: str) -> bool:
-    if evidence.startswith("cni:"):
-        return any((folder / evidence[4:]).exists() for folder in CNI_FOLDERS)
-    if evidence.startswith("python:"):
-        return importlib.util.find_spec(evidence[7:]) is not None
-    return shutil.which(evidence) is not None
+def _is_available(provided: str) -> bool:
+    if provided.startswith("cni:"):
+        return any((directory / provided[4:]).exists() for directory in CNI_FOLDERS)
+    if provided.startswith("python:"):
+        return importlib.util.find_spec(provided[7:]) is not None
+    return shutil.which(provided) is not None

@@ -1,4 +1,4 @@
-"""Certificates and kubeconfigs of one cluster, made by openssl when it is created. Called by `up`."""
+"""Generate the cluster's certificates and kubeconfig files with openssl."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from localcluster.layout import API_PORT, BRIDGE_IP, FIRST, KUBERNETES_IP, Layout, Node
+from localcluster.layout import API_PORT, BRIDGE_IP, FIRST_NODE, KUBERNETES_IP, Layout, Node
 from localcluster.output import Failure
 
-DAYS = "3650"
+VALIDITY_DAYS = "3650"
 CLIENT_EXTENSION = "extendedKeyUsage=clientAuth"
-KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
+KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
 @dataclass(frozen=True)
 class Client:
-    """A client certificate; with `kubeconfig`, also a file of that name in the run folder."""
+    """A client certificate. If `kubeconfig` is set, a kubeconfig of that name is written to the state directory."""
 
     file: str
     user: str
@@ -27,9 +27,9 @@ class Client:
     kubeconfig: str = ""
 
 
-def _node(node: Node) -> Client:
-    folder, file = ("", "node") if node == FIRST else (f"{node.name}/", node.name)
-    return Client(file, f"system:node:{node.name}", "system:nodes", f"{folder}node.conf")
+def _node_client(node: Node) -> Client:
+    directory, file = ("", "node") if node == FIRST_NODE else (f"{node.name}/", node.name)
+    return Client(file, f"system:node:{node.name}", "system:nodes", f"{directory}node.conf")
 
 
 CLIENTS = (
@@ -37,7 +37,7 @@ CLIENTS = (
     Client("controller-manager", "system:kube-controller-manager", kubeconfig="controller-manager.conf"),
     Client("scheduler", "system:kube-scheduler", kubeconfig="scheduler.conf"),
     Client("proxy", "system:kube-proxy", kubeconfig="proxy.conf"),
-    _node(FIRST),
+    _node_client(FIRST_NODE),
     Client("kubelet-client", "apiserver-kubelet", "system:masters"),
 )
 SERVER_NAMES = (
@@ -47,16 +47,16 @@ SERVER_NAMES = (
 
 
 def ensure(layout: Layout) -> None:
-    """Makes all certificates in a folder beside and renames it: there are all of them or none."""
+    """Create the missing certificates and kubeconfig files. The initial certificates are created atomically."""
     if not layout.pki.is_dir():
-        making = layout.run / ".pki-making"
-        shutil.rmtree(making, ignore_errors=True)
-        making.mkdir(parents=True, mode=0o700)
+        staging = layout.run / ".pki-staging"
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(parents=True, mode=0o700)
         _openssl(
-            making,
+            staging,
             "req",
             "-x509",
-            *KEY,
+            *KEY_OPTIONS,
             "-keyout",
             "ca.key",
             "-out",
@@ -64,41 +64,41 @@ def ensure(layout: Layout) -> None:
             "-subj",
             "/CN=localcluster",
             "-days",
-            DAYS,
+            VALIDITY_DAYS,
         )
-        _certificate(making, "apiserver", "kube-apiserver", "", f"subjectAltName={','.join(SERVER_NAMES)}")
+        _issue_certificate(staging, "apiserver", "kube-apiserver", "", f"subjectAltName={','.join(SERVER_NAMES)}")
         for client in CLIENTS:
-            _certificate(making, client.file, client.user, client.group, CLIENT_EXTENSION)
-        _openssl(making, "genrsa", "-out", "sa.key", "2048")
-        _openssl(making, "rsa", "-in", "sa.key", "-pubout", "-out", "sa.pub")
-        making.rename(layout.pki)
-    nodes = [_node(node) for node in layout.nodes()[1:]]
+            _issue_certificate(staging, client.file, client.user, client.group, CLIENT_EXTENSION)
+        _openssl(staging, "genrsa", "-out", "sa.key", "2048")
+        _openssl(staging, "rsa", "-in", "sa.key", "-pubout", "-out", "sa.pub")
+        staging.rename(layout.pki)
+    nodes = [_node_client(node) for node in layout.nodes()[1:]]
     for client in nodes:
         if not (layout.pki / f"{client.file}.crt").exists():
-            _certificate(layout.pki, client.file, client.user, client.group, CLIENT_EXTENSION)
+            _issue_certificate(layout.pki, client.file, client.user, client.group, CLIENT_EXTENSION)
     for client in (*CLIENTS, *nodes):
         if client.kubeconfig:
             _write_kubeconfig(layout, client)
 
 
-def _certificate(folder: Path, file: str, name: str, group: str, extension: str) -> None:
+def _issue_certificate(directory: Path, file: str, name: str, group: str, extension: str) -> None:
     subject = f"/CN={name}" + (f"/O={group}" if group else "")
-    (folder / f"{file}.ext").write_text(extension)
-    _openssl(folder, "req", *KEY, "-keyout", f"{file}.key", "-out", f"{file}.csr", "-subj", subject)
+    (directory / f"{file}.ext").write_text(extension)
+    _openssl(directory, "req", *KEY_OPTIONS, "-keyout", f"{file}.key", "-out", f"{file}.csr", "-subj", subject)
     _openssl(
-        folder, "x509", "-req", "-in", f"{file}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial",
-        "-out", f"{file}.crt", "-days", DAYS, "-extfile", f"{file}.ext",
+        directory, "x509", "-req", "-in", f"{file}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial",
+        "-out", f"{file}.crt", "-days", VALIDITY_DAYS, "-extfile", f"{file}.ext",
     )  # fmt: skip
 
 
-def _openssl(folder: Path, *arguments: str) -> None:
-    result = subprocess.run(["openssl", *arguments], cwd=folder, capture_output=True, text=True)
+def _openssl(directory: Path, *arguments: str) -> None:
+    result = subprocess.run(["openssl", *arguments], cwd=directory, capture_output=True, text=True)
     if result.returncode != 0:
-        raise Failure(f"`openssl {' '.join(arguments)}` failed: {result.stderr.strip()}; check the openssl package")
+        raise Failure(f"`openssl {' '.join(arguments)}` failed: {result.stderr.strip()}. Check the openssl package.")
 
 
 def _write_kubeconfig(layout: Layout, client: Client) -> None:
-    def embedded(name: str) -> str:
+    def encode_file(name: str) -> str:
         return base64.b64encode((layout.pki / name).read_bytes()).decode()
 
     content = {
@@ -109,7 +109,7 @@ def _write_kubeconfig(layout: Layout, client: Client) -> None:
                 "name": "localcluster",
                 "cluster": {
                     "server": f"https://127.0.0.1:{API_PORT}",
-                    "certificate-authority-data": embedded("ca.crt"),
+                    "certificate-authority-data": encode_file("ca.crt"),
                 },
             }
         ],
@@ -117,15 +117,15 @@ def _write_kubeconfig(layout: Layout, client: Client) -> None:
             {
                 "name": client.user,
                 "user": {
-                    "client-certificate-data": embedded(f"{client.file}.crt"),
-                    "client-key-data": embedded(f"{client.file}.key"),
+                    "client-certificate-data": encode_file(f"{client.file}.crt"),
+                    "client-key-data": encode_file(f"{client.file}.key"),
                 },
             }
         ],
         "contexts": [{"name": "localcluster", "context": {"cluster": "localcluster", "user": client.user}}],
         "current-context": "localcluster",
     }
-    text = json.dumps(content, indent=1)  # JSON is YAML
+    text = json.dumps(content, indent=1)  # JSON is valid YAML.
     path = layout.run / client.kubeconfig
     if not path.exists() or path.read_text() != text:
         temporary = path.with_suffix(".new")

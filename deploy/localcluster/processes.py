@@ -1,4 +1,4 @@
-"""Starts and stops daemons by recorded process id and start time, so that no foreign process is ever signalled."""
+"""Start and stop daemons. They are identified by PID and start time, so unrelated processes are never signaled."""
 
 from __future__ import annotations
 
@@ -20,26 +20,27 @@ KILL_SECONDS = 15.0
 
 @dataclass(frozen=True)
 class Record:
-    """Identifies one process beyond the reuse of its id; `fingerprint` tells what it was started with."""
+    """The identity of a process, which is safe against PID reuse. `fingerprint` is a hash of its configuration."""
 
     pid: int
-    started: int  # clock ticks since boot
+    started: int  # The start time is in clock ticks since boot.
     boot: str
     fingerprint: str
 
 
 def parse_stat(text: str) -> tuple[str, int]:
-    """(state, start time) of /proc/PID/stat; the command name in it may hold spaces and parentheses."""
+    """Return (state, start time) from /proc/PID/stat, where the command name may contain spaces and parentheses."""
     fields = text[text.rindex(")") + 2 :].split()
     return fields[0], int(fields[19])
 
 
 def boot_id() -> str:
+    """Return the kernel's identifier of the current boot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
-def alive(record: Record) -> bool:
-    """Whether exactly that process runs (a zombie does not)."""
+def is_alive(record: Record) -> bool:
+    """Return whether the recorded process is running and is not a zombie."""
     try:
         state, started = parse_stat(Path(f"/proc/{record.pid}/stat").read_text())
     except (FileNotFoundError, ProcessLookupError):
@@ -48,7 +49,7 @@ def alive(record: Record) -> bool:
 
 
 def read(path: Path) -> Record | None:
-    """The record in a file, or None when there is none or it is torn."""
+    """Read a process record. Return None if the file is missing or incomplete."""
     try:
         return Record(**json.loads(path.read_text()))
     except (FileNotFoundError, ValueError, TypeError):
@@ -63,14 +64,14 @@ def start(
     procs_files: Sequence[Path],
     environment: Mapping[str, str],
 ) -> Record:
-    """Starts a daemon in its own session and control group; the record exists before the program runs."""
+    """Start a daemon in a new session and the given cgroups. Its record is written before the program runs."""
     for path in (record_file, log):
         path.parent.mkdir(parents=True, exist_ok=True)
     if log.exists():
         log.replace(log.with_suffix(".log.1"))
 
     def before_exec() -> None:
-        # In the child: whatever happens to us from here on, the daemon can be found again.
+        # The child writes its own record, so the daemon can be found even if the parent is killed.
         for file in procs_files:
             file.write_text(str(os.getpid()))
         _, started = parse_stat(Path("/proc/self/stat").read_text())
@@ -92,19 +93,19 @@ def start(
         )
     written = read(record_file)
     if written is None:
-        raise Failure(f"{command[0]} was started but {record_file} was not written; check that the disk is not full")
+        raise Failure(f"{command[0]} started, but {record_file} was not written. Check that the disk is not full.")
     return written
 
 
-def wake(record: Record) -> None:
-    """Goes on if it was paused: a test that does so may have been killed before it was over."""
-    with _handle(record) as handle:
-        if handle is not None:
-            signal.pidfd_send_signal(handle, signal.SIGCONT)
+def resume(record: Record) -> None:
+    """Send SIGCONT to a daemon, in case a killed test left it paused."""
+    with _open_pidfd(record) as pidfd:
+        if pidfd is not None:
+            signal.pidfd_send_signal(pidfd, signal.SIGCONT)
 
 
 def stop(record_file: Path, name: str) -> bool:
-    """TERM, then KILL, and waits until the process is gone. False when it was not running."""
+    """Stop a daemon with SIGTERM, then SIGKILL, and wait for it to exit. Return False if it was not running."""
     record = read(record_file)
     was_running = record is not None and _stop(record, name)
     record_file.unlink(missing_ok=True)
@@ -112,26 +113,26 @@ def stop(record_file: Path, name: str) -> bool:
 
 
 def _stop(record: Record, name: str) -> bool:
-    with _handle(record) as handle:
-        if handle is None:
+    with _open_pidfd(record) as pidfd:
+        if pidfd is None:
             return False
         for number, seconds in ((signal.SIGTERM, TERM_SECONDS), (signal.SIGKILL, KILL_SECONDS)):
-            signal.pidfd_send_signal(handle, number)
-            if select.select([handle], [], [], seconds)[0]:
+            signal.pidfd_send_signal(pidfd, number)
+            if select.select([pidfd], [], [], seconds)[0]:
                 return True
-        raise Failure(f"{name} (process {record.pid}) does not end on SIGKILL; look at /proc/{record.pid}/stack")
+        raise Failure(f"{name} (PID {record.pid}) did not exit after SIGKILL. Inspect /proc/{record.pid}/stack.")
 
 
 @contextmanager
-def _handle(record: Record) -> Iterator[int | None]:
-    """Of exactly that process; None when it does not run."""
+def _open_pidfd(record: Record) -> Iterator[int | None]:
+    """Yield a pidfd for the recorded process, or None if it is not running."""
     try:
-        handle = os.pidfd_open(record.pid)
+        pidfd = os.pidfd_open(record.pid)
     except ProcessLookupError:
         yield None
         return
     try:
-        # Looked at after the handle was taken: from here on the id cannot change its owner.
-        yield handle if alive(record) else None
+        # Check the identity after opening the pidfd, which rules out a race with PID reuse.
+        yield pidfd if is_alive(record) else None
     finally:
-        os.close(handle)
+        os.close(pidfd)

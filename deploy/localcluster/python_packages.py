@@ -11,7 +11,7 @@ from localcluster.layout import Layout
 from localcluster.output import Failure
 
 
-def pip(layout: Layout) -> Path:
+def ensure_pip(layout: Layout) -> Path:
     """Return the path of pip, creating the tools environment if necessary."""
     home = layout.cache / "tools"
     program = home / "bin" / "pip"
@@ -24,7 +24,7 @@ def pip(layout: Layout) -> Path:
 
 def install_tool(layout: Layout, requirement: str) -> Path:
     """Install a pinned requirement into the tools environment and return the environment's `bin` directory."""
-    program = pip(layout)
+    program = ensure_pip(layout)
     marker = program.parent.parent / f".installed-{requirement}"
     with locking.exclusive(layout, "pip-lock"):
         if not marker.exists():

@@ -1,7 +1,7 @@
-"""How this machine reaches package registries, handed to image builds as secrets so that no layer keeps it.
+"""Pass the host's package registry settings to image builds as secrets, so that they are not stored in a layer.
 
-Dockerfiles mount the secret `ca` (a bundle of certificate authorities) and `registry` (shell assignments for pip and
-uv), both optional, and the build context `wheels` (a folder of local packages, empty by default).
+Dockerfiles can mount the secrets `ca` (a CA bundle) and `registry` (shell exports for pip and uv), and the build
+context `wheels` (a directory of local packages). All three are optional.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ SOURCES = (Path("/etc/apt/sources.list"), Path("/etc/apt/sources.list.d"))
 
 
 @contextmanager
-def for_build(layout: Layout) -> Iterator[list[str]]:
-    """Options of buildctl; the files they name exist inside the block only."""
-    pip = pip_settings(_pip_config(layout))
-    with tempfile.TemporaryDirectory(dir=layout.run / "tmp") as folder:
-        environment = Path(folder) / "registry.env"
+def prepare_build_options(layout: Layout) -> Iterator[list[str]]:
+    """Yield the buildctl options for the registry settings. The files they refer to exist only inside the block."""
+    pip = parse_pip_settings(_pip_config(layout))
+    with tempfile.TemporaryDirectory(dir=layout.run / "tmp") as directory:
+        environment = Path(directory) / "registry.env"
         environment.touch(mode=0o600)
-        environment.write_text(shell_assignments(pip, dict(os.environ)))
+        environment.write_text(format_exports(pip, dict(os.environ)))
         options = ["--secret", f"id=registry,src={environment}"]
-        bundle = ca_bundle(pip, dict(os.environ))
+        bundle = find_ca_bundle(pip, dict(os.environ))
         if bundle is not None:
             options += ["--secret", f"id=ca,src={bundle}"]
         wheels = Path(pip.get("find-links", ""))
@@ -43,12 +43,12 @@ def for_build(layout: Layout) -> Iterator[list[str]]:
 
 
 def _pip_config(layout: Layout) -> str:
-    command = [str(python_packages.pip(layout)), "config", "list"]
+    command = [str(python_packages.ensure_pip(layout)), "config", "list"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-def pip_settings(listing: str) -> dict[str, str]:
-    """Setting -> value of `pip config list`; what is set by environment overrides what is set in files."""
+def parse_pip_settings(listing: str) -> dict[str, str]:
+    """Parse the output of `pip config list`. Environment variables override configuration files."""
     found: dict[str, str] = {}
     for scope in ("global", "install", ":env:"):
         for line in listing.splitlines():
@@ -58,41 +58,41 @@ def pip_settings(listing: str) -> dict[str, str]:
     return found
 
 
-def shell_assignments(pip: dict[str, str], environment: dict[str, str]) -> str:
-    """What pip and uv need to know inside a build, as lines of a shell file."""
-    wanted: dict[str, str] = {}
+def format_exports(pip: dict[str, str], environment: dict[str, str]) -> str:
+    """Return shell exports of the index and proxy settings that pip and uv need during a build."""
+    exports: dict[str, str] = {}
     if "index-url" in pip:
-        wanted |= {"PIP_INDEX_URL": pip["index-url"], "UV_DEFAULT_INDEX": pip["index-url"]}
+        exports |= {"PIP_INDEX_URL": pip["index-url"], "UV_DEFAULT_INDEX": pip["index-url"]}
     if "extra-index-url" in pip:
-        wanted |= {"PIP_EXTRA_INDEX_URL": pip["extra-index-url"], "UV_INDEX": pip["extra-index-url"]}
+        exports |= {"PIP_EXTRA_INDEX_URL": pip["extra-index-url"], "UV_INDEX": pip["extra-index-url"]}
     for name in environment:
         if (name.startswith("UV_") and "INDEX" in name) or name in PROXY_VARIABLES:
-            wanted[name] = environment[name]
-    return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in wanted.items())
+            exports[name] = environment[name]
+    return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in exports.items())
 
 
-def ca_bundle(pip: dict[str, str], environment: dict[str, str]) -> Path | None:
-    """The file with the authorities that this machine trusts, when it names one."""
-    for named in (pip.get("cert"), *(environment.get(name) for name in CA_VARIABLES)):
-        if named and Path(named).is_file():
-            return Path(named)
+def find_ca_bundle(pip: dict[str, str], environment: dict[str, str]) -> Path | None:
+    """Return the CA bundle configured for pip or in the environment, or None."""
+    for candidate in (pip.get("cert"), *(environment.get(name) for name in CA_VARIABLES)):
+        if candidate and Path(candidate).is_file():
+            return Path(candidate)
     return None
 
 
-def debian_mirror() -> list[str]:
-    """[] or [the mirror that this machine's apt uses], when it is a Debian; debootstrap knows the public one itself."""
+def find_debian_mirror() -> list[str]:
+    """Return the host's Debian mirror as a debootstrap argument list, which is empty to use the default mirror."""
     release = Path("/etc/os-release")
     if shutil.which("apt-get") is None or not release.exists() or "\nID=debian\n" not in f"\n{release.read_text()}":
         return []
-    for place in SOURCES:
-        for file in sorted(place.iterdir()) if place.is_dir() else [place]:
-            mirror = first_mirror(file.read_text()) if file.is_file() else ""
+    for source in SOURCES:
+        for file in sorted(source.iterdir()) if source.is_dir() else [source]:
+            mirror = parse_mirror(file.read_text()) if file.is_file() else ""
             if mirror:
                 return [mirror]
     return []
 
 
-def first_mirror(sources: str) -> str:
-    """The first Debian archive in a file of apt sources, in either of its two formats."""
+def parse_mirror(sources: str) -> str:
+    """Return the first Debian archive URL in an apt sources file (one-line or deb822 format), or an empty string."""
     match = re.search(r"^(?:URIs:|deb(?: \[[^\]]*\])?)\s+(\S+/debian/?)(?=\s)", sources + "\n", re.MULTILINE)
     return match[1] if match else ""

@@ -1,4 +1,4 @@
-"""Makes the checkpoint bucket in the cluster's S3 server by one signed request. Called by `up`."""
+"""Create the checkpoint bucket on the cluster's S3 server, using only the standard library."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from localcluster.layout import BRIDGE_IP, S3_ACCESS_KEY, S3_BUCKET, S3_PORT, S3
 from localcluster.output import Failure
 
 REGION = "us-east-1"
-EMPTY = hashlib.sha256(b"").hexdigest()
+EMPTY_SHA256 = hashlib.sha256(b"").hexdigest()
 
 
-def authorization(method: str, path: str, host: str, moment: datetime, access: str, secret: str) -> dict[str, str]:
-    """The headers of a request without body and query, signed with AWS Signature Version 4."""
-    stamp, day = moment.strftime("%Y%m%dT%H%M%SZ"), moment.strftime("%Y%m%d")
-    headers = {"host": host, "x-amz-content-sha256": EMPTY, "x-amz-date": stamp}
+def sign_request(method: str, path: str, host: str, now: datetime, access: str, secret: str) -> dict[str, str]:
+    """Return the AWS Signature Version 4 headers for a request without a body or query string."""
+    stamp, day = now.strftime("%Y%m%dT%H%M%SZ"), now.strftime("%Y%m%d")
+    headers = {"host": host, "x-amz-content-sha256": EMPTY_SHA256, "x-amz-date": stamp}
     names = ";".join(headers)
     lines = "".join(f"{name}:{value}\n" for name, value in headers.items())
-    canonical = f"{method}\n{path}\n\n{lines}\n{names}\n{EMPTY}"
+    canonical = f"{method}\n{path}\n\n{lines}\n{names}\n{EMPTY_SHA256}"
     scope = f"{day}/{REGION}/s3/aws4_request"
     to_sign = f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{hashlib.sha256(canonical.encode()).hexdigest()}"
     key = f"AWS4{secret}".encode()
@@ -32,16 +32,16 @@ def authorization(method: str, path: str, host: str, moment: datetime, access: s
 
 
 def ensure_bucket() -> None:
-    """Makes the bucket; that it exists already is fine."""
+    """Create the checkpoint bucket if it does not exist."""
     host = f"{BRIDGE_IP}:{S3_PORT}"
     path = f"/{S3_BUCKET}"
-    headers = authorization("PUT", path, host, datetime.now(UTC), S3_ACCESS_KEY, S3_SECRET_KEY)
+    headers = sign_request("PUT", path, host, datetime.now(UTC), S3_ACCESS_KEY, S3_SECRET_KEY)
     request = urllib.request.Request(f"http://{host}{path}", method="PUT", headers=headers)
     try:
         urllib.request.urlopen(request, timeout=10).close()
     except urllib.error.HTTPError as error:
         body = error.read().decode(errors="replace")
-        if "BucketAlready" not in body:  # ...OwnedByYou, or ...Exists
-            raise Failure(f"the S3 server refused to make bucket {S3_BUCKET}: {error.code} {body[:300]}") from error
+        if "BucketAlready" not in body:  # The error code is BucketAlreadyOwnedByYou or BucketAlreadyExists.
+            raise Failure(f"Cannot create S3 bucket {S3_BUCKET}: HTTP {error.code} {body[:300]}") from error
     except OSError as error:
-        raise Failure(f"the S3 server at {host} does not answer ({error}); `start s3` starts it") from error
+        raise Failure(f"The S3 server at {host} is not responding ({error}). Run `start s3`.") from error

@@ -13,29 +13,27 @@ from jobs import CACHE, kubeconfig
 
 from recorded_traces import Lives
 
-OPTIONS = "watch=true&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
-"""The first thing told is that all pods which are there have been told."""
-
 
 @contextmanager
 def pod_lives(namespace: str) -> Iterator[Lives]:
     """Of every pod that is made within the block."""
     lives: Lives = {}
-    command = [str(CACHE / "bin/current/kubectl"), "get", "--raw", f"/api/v1/namespaces/{namespace}/pods?{OPTIONS}"]
+    get = [str(CACHE / "bin/current/kubectl"), "get", "--raw"]
+    path = f"/api/v1/namespaces/{namespace}/pods"
     environment = os.environ | {"KUBECONFIG": str(kubeconfig())}
+    # Watch from the list's version, so that no event is lost while the watch is connecting.
+    version = json.loads(subprocess.check_output([*get, path], env=environment))["metadata"]["resourceVersion"]
+    command = [*get, f"{path}?watch=true&resourceVersion={version}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as watching:
         assert watching.stdout is not None
 
         def follow() -> None:
             assert watching.stdout is not None
             for line in watching.stdout:
-                event = json.loads(line)
-                if event["type"] != "BOOKMARK":
-                    _note(lives, event, time.monotonic())
+                _note(lives, json.loads(line), time.monotonic())
 
         following = threading.Thread(target=follow)
         try:
-            watching.stdout.readline()
             following.start()
             yield lives
         finally:

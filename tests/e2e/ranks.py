@@ -37,9 +37,9 @@ class Ranks:
         return next(pid for pid in self._all() if _inside(pid) == 1 and Path(f"/proc/{pid}/root{WORK}").exists())
 
     def _all(self) -> list[int]:
-        top = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())[0]
+        top = cgroups.parse_hierarchies(Path("/proc/self/mountinfo").read_text())[0]
         groups = [folder for folder, _, _ in os.walk(top / cgroups.GROUP) if folder.endswith(f"/pod{self.pod}")]
-        return [pid for group in groups for pid in cgroups.members(Path(group))]
+        return [pid for group in groups for pid in cgroups.list_processes(Path(group))]
 
     def send(self, signal: str) -> None:
         send([self], signal)

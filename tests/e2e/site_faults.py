@@ -110,21 +110,21 @@ def ports_of(pid: int) -> list[int]:
 @contextmanager
 def tagged(image: str, name: str) -> Iterator[str]:
     """Another name of an image on the node, which no registry has."""
-    images.ctr(LAYOUT, "images", "tag", "--force", builds.full_name(image), builds.full_name(name))
+    images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(image), builds.qualify_name(name))
     try:
         yield name
     finally:
-        images.ctr(LAYOUT, "images", "rm", builds.full_name(name))
+        images.ctr(LAYOUT, "images", "rm", builds.qualify_name(name))
 
 
 @contextmanager
 def image_gone(name: str) -> Iterator[None]:
     """From the node. What runs from it runs on."""
-    kept = f"{builds.full_name(name)}-kept"
-    images.ctr(LAYOUT, "images", "tag", "--force", builds.full_name(name), kept)
-    images.ctr(LAYOUT, "images", "rm", builds.full_name(name))
+    kept = f"{builds.qualify_name(name)}-kept"
+    images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(name), kept)
+    images.ctr(LAYOUT, "images", "rm", builds.qualify_name(name))
     try:
         yield
     finally:
-        images.ctr(LAYOUT, "images", "tag", kept, builds.full_name(name))
+        images.ctr(LAYOUT, "images", "tag", kept, builds.qualify_name(name))
         images.ctr(LAYOUT, "images", "rm", kept)

@@ -1,24 +1,26 @@
-"""The embedded Kubernetes while it is in use: asked, brought up again, one part of it stopped and started."""
+"""Test the commands and the network of a running local cluster."""
 
+import errno
 import os
 import signal
 import subprocess
+import sys
 import urllib.error
 import urllib.request
 from pathlib import Path
 
 import pytest
-from commands import localcluster
+from commands import ROOT, localcluster
 from jobs import wait_until
-from localcluster import cgroups
+from localcluster import cgroups, network
 from site_faults import pid_of
 
 pytestmark = pytest.mark.e2e
 S3 = "http://10.88.0.1:7070/health"
 
 
-def s3_answers() -> bool:
-    """One that does not run refuses at once, and one that runs may take its time."""
+def is_s3_up() -> bool:
+    """Return whether S3 responds. A stopped server refuses immediately, so the timeout can be generous."""
     try:
         with urllib.request.urlopen(S3, timeout=60) as answer:
             return bool(answer.status == 200)
@@ -26,59 +28,61 @@ def s3_answers() -> bool:
         return False
 
 
-def ready_parts() -> dict[str, int]:
-    """The process of each, once `status` calls all of them ready: it does not of one that is busy for two seconds."""
+def wait_for_components() -> dict[str, int]:
+    """Wait until `status` reports every component as ready, and return their PIDs by name."""
 
-    def look() -> list[str]:
+    def read_status() -> list[str]:
         result = localcluster("status", check=False)
         return [line for line in result.stdout.splitlines() if " process " in line] if result.returncode == 0 else []
 
-    parts = wait_until("all parts are ready", look, lambda: localcluster("status", check=False).stdout)
-    assert all(line.endswith(" ready") for line in parts)
-    return {name: int(process) for name, _, process, _ in map(str.split, parts)}
+    lines = wait_until("all components are ready", read_status, lambda: localcluster("status", check=False).stdout)
+    assert all(line.endswith(" ready") for line in lines)
+    return {name: int(process) for name, _, process, _ in map(str.split, lines)}
 
 
-def test_status_says_that_every_part_is_ready() -> None:
-    assert len(ready_parts()) == 10
+def test_status_reports_all_components_ready() -> None:
+    assert len(wait_for_components()) == 10
 
 
-def test_a_group_that_goes_while_it_is_read_holds_nothing() -> None:
-    """What a node that is stopped does all the time: its runtime removes the groups of pods that have ended."""
-    for top in cgroups.hierarchies(Path("/proc/self/mountinfo").read_text()):
+def test_removed_cgroup_has_no_processes() -> None:
+    """containerd removes the cgroups of exited pods while a node is being stopped."""
+    for top in cgroups.parse_hierarchies(Path("/proc/self/mountinfo").read_text()):
         group = top / cgroups.GROUP / "goes"
         group.mkdir()
         with (group / "cgroup.procs").open() as procs:
             group.rmdir()
-            assert cgroups.process_ids(procs) == []
+            assert cgroups.read_pids(procs) == []
 
 
-def test_the_cluster_counts_as_more_than_one_process() -> None:
-    """Else whatever runs beside it takes the processors from all pods at once."""
-    groups = [top / cgroups.GROUP for top in cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())]
-    files = [(group / name, share) for group in groups for name, share in cgroups.PROCESSOR_SHARE.items()]
+def test_cluster_has_increased_cpu_weight() -> None:
+    """With the default weight, other processes on the host would starve the pods."""
+    groups = [top / cgroups.GROUP for top in cgroups.parse_hierarchies(Path("/proc/self/mountinfo").read_text())]
+    files = [(group / name, share) for group in groups for name, share in cgroups.CPU_WEIGHTS.items()]
     found = [(int(file.read_text()), share) for file, share in files if file.exists()]
-    assert found and all(is_set == share for is_set, share in found)
-    assert all(list(cgroups.members(group / "system")) for group in groups), "daemons belong to the group everywhere"
+    assert found and all(actual == share for actual, share in found)
+    assert all(list(cgroups.list_processes(group / "system")) for group in groups), (
+        "daemons belong to the group everywhere"
+    )
 
 
-def test_up_on_a_live_cluster_changes_nothing() -> None:
-    before = ready_parts()
+def test_up_is_idempotent() -> None:
+    before = wait_for_components()
     assert "started" not in localcluster("up").stdout
-    assert ready_parts() == before
+    assert wait_for_components() == before
 
 
-def test_up_ends_what_a_killed_test_left() -> None:
-    """Pods that get the addresses of two that were kept apart would wait for each other for ever."""
+def test_up_clears_leftover_faults() -> None:
+    """A leftover DROP rule would partition new pods that reuse the addresses."""
     for rule in ("FORWARD -s 10.88.255.1 -d 10.88.255.2", "OUTPUT -d 10.88.255.1 -p tcp"):
         subprocess.run(["iptables", "--wait", "-I", *rule.split(), "-j", "DROP"], check=True)
     os.kill(pid_of("s3"), signal.SIGSTOP)
     localcluster("up")
     assert "10.88.255" not in subprocess.run(["iptables", "-S"], capture_output=True, text=True).stdout
-    assert s3_answers()
+    assert is_s3_up()
 
 
-def test_pods_that_come_and_go_do_not_change_the_address_of_their_gateway() -> None:
-    """A pod that was told another one loses the node, S3 on it too, for as long as it talks to any other pod."""
+def test_bridge_mac_address_is_stable() -> None:
+    """A pod with a stale ARP entry for its gateway cannot reach the host or S3."""
     address = Path("/sys/class/net/cni0/address")
     before = address.read_text()
     subprocess.run(["ip", "link", "add", "dsj-port", "address", "02:00:00:00:00:01", "type", "veth"], check=True)
@@ -89,32 +93,69 @@ def test_pods_that_come_and_go_do_not_change_the_address_of_their_gateway() -> N
         subprocess.run(["ip", "link", "delete", "dsj-port"], check=True)
 
 
-def test_a_second_cluster_is_refused_and_names_the_first(tmp_path: Path) -> None:
-    before = ready_parts()
+def test_second_cluster_is_rejected_with_the_path_of_the_first(tmp_path: Path) -> None:
+    before = wait_for_components()
     result = localcluster("up", cache=tmp_path / "second", check=False)
     assert result.returncode == 1
-    assert "one machine holds one cluster" in result.stderr
+    assert "only one cluster per host" in result.stderr
     assert "/run," in result.stderr and "deploy/localcluster down" in result.stderr
     assert not (tmp_path / "second" / "run").exists()
     localcluster("down", cache=tmp_path / "second")
-    assert ready_parts() == before, "another cache folder's `down` leaves this cluster alone"
+    assert wait_for_components() == before, "another cache folder's `down` leaves this cluster alone"
 
 
-def test_s3_alone_can_be_stopped_and_started_with_its_data() -> None:
-    assert s3_answers()
+def test_s3_can_be_stopped_and_started() -> None:
+    assert is_s3_up()
     localcluster("stop", "s3")
     try:
-        assert not s3_answers()
+        assert not is_s3_up()
         assert "s3" in localcluster("stop", "s3").stdout
         status = localcluster("status", check=False)
         assert status.returncode == 1
         assert "is not running" in status.stdout
     finally:
         localcluster("start", "s3")
-    assert s3_answers()
+    assert is_s3_up()
 
 
-def test_an_unknown_component_is_answered_with_those_that_exist() -> None:
+def test_unknown_component_error_lists_valid_names() -> None:
     result = localcluster("stop", "s4", check=False)
     assert result.returncode == 1
     assert "apiserver" in result.stderr and "s3" in result.stderr
+
+
+FORWARD_DROP_SCRIPT = """
+mount -t tmpfs none /run
+ip link add cni0 up type bridge
+echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables
+for n in 1 2; do
+    ip netns add pod$n
+    ip link add veth$n type veth peer name eth0 netns pod$n
+    ip link set veth$n master cni0 up
+    ip -n pod$n address add 10.88.1.$n/16 dev eth0
+    ip -n pod$n link set eth0 up
+done
+connect() {
+    ip netns exec pod1 "$0" -c "import socket; s = socket.socket(); s.settimeout($1); print(s.connect_ex(('10.88.1.2', 9)))"
+}
+iptables -P FORWARD DROP
+connect 0.5
+"$0" -c 'from localcluster import network; network.allow_pod_traffic(); network.allow_pod_traffic()'
+connect 60
+iptables -S FORWARD | grep -c cni0
+"$0" -c 'from localcluster import network; network.remove_chains()'
+iptables -S FORWARD
+"""
+
+
+def test_pods_can_communicate_when_the_forward_policy_is_drop() -> None:
+    """The policy is set in a private network namespace. A refused connection proves that packets pass both ways."""
+    command = ["unshare", "--net", "--mount", "sh", "-ec", FORWARD_DROP_SCRIPT, sys.executable]
+    before, after, rule_count, *remaining = subprocess.check_output(
+        command, cwd=ROOT / "deploy", text=True
+    ).splitlines()
+    assert (int(before), int(after), int(rule_count)) == (errno.EAGAIN, errno.ECONNREFUSED, 1)
+    assert remaining == ["-P FORWARD DROP"]
+    assert network.FORWARD_CHAIN in subprocess.check_output(["iptables", "-S", "FORWARD"], text=True), (
+        "`up` adds the rule"
+    )

@@ -1,6 +1,6 @@
-"""The life of the embedded Kubernetes: ends and comes back. Ends the machine's cluster, so nothing else may use it.
+"""Test removing, killing and restarting the local cluster. Nothing else may use the cluster during these tests.
 
-pytest -m soak tests/e2e/test_localcluster_life.py
+Run them with `pytest -m soak tests/e2e/test_localcluster_life.py`.
 """
 
 import json
@@ -55,8 +55,8 @@ def groups() -> list[Path]:
 
 
 def processes() -> set[int]:
-    """All processes of the cluster: daemons, shims and what runs in pods."""
-    return {pid for group in groups() for pid in cgroups.members(group)}
+    """Return the PIDs of the cluster's daemons, shims and containers."""
+    return {pid for group in groups() for pid in cgroups.list_processes(group)}
 
 
 def mounts() -> list[str]:
@@ -99,12 +99,12 @@ def kill_everything() -> None:
     for pid in victims:
         try:
             os.kill(pid, signal.SIGKILL)
-        except ProcessLookupError:  # it ended with another one
+        except ProcessLookupError:  # The process has already exited.
             continue
     eventually(lambda: not processes(), 30, "all processes of the cluster gone")
 
 
-def nothing_left() -> None:
+def assert_cluster_removed() -> None:
     assert groups() == []
     assert mounts() == []
     assert interfaces() == []
@@ -112,19 +112,19 @@ def nothing_left() -> None:
     assert not RUN.exists()
 
 
-def test_down_leaves_nothing_and_sets_the_machine_back() -> None:
+def test_down_restores_the_host() -> None:
     localcluster("up")
     before = json.loads((RUN / "machine-before.json").read_text())
     start_pod()
     assert processes() and mounts() and interfaces() and chains()
     localcluster("down")
-    nothing_left()
+    assert_cluster_removed()
     assert settings().items() <= before["settings"].items()
     assert [folder for folder in before["absent"] if Path(folder).exists()] == []
     localcluster("down")
 
 
-def test_a_killed_cluster_comes_back_with_its_objects() -> None:
+def test_killed_cluster_restarts_with_its_objects() -> None:
     localcluster("up")
     start_pod()
     kubectl("delete", "configmap", "kept", "--ignore-not-found")
@@ -136,16 +136,16 @@ def test_a_killed_cluster_comes_back_with_its_objects() -> None:
     start_pod()
 
 
-def test_down_works_on_a_killed_cluster() -> None:
+def test_down_removes_a_killed_cluster() -> None:
     localcluster("up")
     start_pod()
     kill_everything()
     localcluster("down")
-    nothing_left()
+    assert_cluster_removed()
 
 
 @pytest.mark.parametrize("seconds", [0.3, 0.8, 1.5, 3.0, 5.0, 8.0])
-def test_a_killed_up_is_picked_up_by_the_next(seconds: float) -> None:
+def test_up_resumes_after_being_killed(seconds: float) -> None:
     localcluster("down")
     with subprocess.Popen(
         [sys.executable, str(ROOT / "deploy/localcluster"), "up"], stdout=subprocess.DEVNULL

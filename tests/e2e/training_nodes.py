@@ -38,7 +38,7 @@ def training_nodes() -> Iterator[dict[str, Any]]:
     dockerfile = ROOT / "tests/e2e/agent_image/Dockerfile"
     for node in OTHERS:
         localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", node)
-    images.ctr(layout, "images", "mount", builds.full_name("ciuic/deepseek-train:latest"), str(files))
+    images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:latest"), str(files))
     try:
         volumes = [
             {"name": f"files-{number}", "hostPath": {"path": f"{files}{path}"}}

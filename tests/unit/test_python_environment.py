@@ -1,4 +1,4 @@
-"""The script that makes the project's Python environment, called by every target of the Makefile."""
+"""Test the creation of the project's virtual environments."""
 
 import threading
 import time
@@ -8,17 +8,17 @@ import pytest
 from tools import python_environment
 
 
-def test_two_calls_at_once_install_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_calls_install_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     installed = []
 
-    def install(_cache: Path, home: Path) -> None:
-        time.sleep(0.05)  # the other call arrives
+    def install(_layout: object, _lock_file: Path, home: Path) -> None:
+        time.sleep(0.05)  # Give the other call time to start.
         home.mkdir()
         installed.append(home)
 
     monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path))
     monkeypatch.setattr(python_environment, "install", install)
-    calls = [threading.Thread(target=python_environment.main) for _ in range(2)]
+    calls = [threading.Thread(target=python_environment.ensure_environment, args=("dev",)) for _ in range(2)]
     for call in calls:
         call.start()
     for call in calls:

@@ -15,6 +15,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import jobs
+from localcluster import binaries
+from localcluster.layout import Layout
 from rich.progress import Progress
 from tools import failures
 from tools.bench import ROOT, kubectl
@@ -158,12 +160,17 @@ def row(name: str, taken: list[Recovery], ours: float) -> str:
 
 
 def main() -> None:
+    wanted = os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
+    if "jobset-in-place" in wanted and binaries.select_cluster_version(Layout.from_environment()) != "newest":
+        raise SystemExit(
+            "jobset-in-place needs container restart rules (Kubernetes 1.35 or later). Omit it from SCHEMES, or run "
+            "`python3 deploy/localcluster down --purge` and then `DEEPSEEKJOB_KUBERNETES=newest make demo`."
+        )
     failures.install()
     peers.install()
     namespace = f"rivals-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
     kubectl("create", "configmap", "rival", "-n", namespace, f"--from-file={HERE / 'train.py'}")
-    wanted = os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
     is_whole = len(wanted) == len(SCHEMES)
     found: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
     try:

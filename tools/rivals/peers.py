@@ -17,15 +17,15 @@ from tools.bench import CACHE, ROOT, kubectl
 
 sys.path.append(str(ROOT / "deploy"))
 
-from localcluster import binaries, builds, images, locking
+from localcluster import binaries, builds, go_build, images, locking
 from localcluster.layout import Layout
 
 JOBSET, TRAINER = ("sigs.k8s.io/jobset", "0.12.0"), ("github.com/kubeflow/trainer/v2", "2.2.0")
 PROGRAMS = {
-    "jobset": binaries.Target(
+    "jobset": go_build.Target(
         "jobset", JOBSET[1], (JOBSET[0], f"{JOBSET[0]}/cmd/in-place-restart-agent"), local="../../tools/rivals/jobset"
     ),
-    "trainer": binaries.Target("trainer", TRAINER[1], (f"{TRAINER[0]}/cmd/trainer-controller-manager",)),
+    "trainer": go_build.Target("trainer", TRAINER[1], (f"{TRAINER[0]}/cmd/trainer-controller-manager",)),
 }
 CONTROLLER = 'FROM scratch\nCOPY {program} /manager\nUSER 65532:65532\nENTRYPOINT ["/manager"]\n'
 IMAGES = {
@@ -61,7 +61,7 @@ def remove() -> None:
     for name in ("trainer", "jobset"):
         kubectl("delete", "-f", str(_manifest(name)), "--ignore-not-found", "--wait=false", check=False)
         kubectl("delete", "namespace", f"rival-{name}", "--ignore-not-found", "--wait=false", check=False)
-    images.ctr(Layout.from_environment(), "images", "rm", *(builds.full_name(image) for image in IMAGES))
+    images.ctr(Layout.from_environment(), "images", "rm", *(builds.qualify_name(image) for image in IMAGES))
 
 
 def _image(name: str, context: Path, dockerfile: str) -> None:

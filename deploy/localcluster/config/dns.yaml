@@ -1,4 +1,4 @@
-# coredns runs on the node itself; pods reach it under the Service address that kubelet writes into their resolv.conf.
+# CoreDNS runs on the host. Pods reach it through this Service, whose address the kubelet writes to resolv.conf.
 apiVersion: v1
 kind: Service
 metadata:

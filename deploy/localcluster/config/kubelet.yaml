@@ -1,6 +1,6 @@
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
-failCgroupV1: false # refused by default since 1.35
+failCgroupV1: false # Kubernetes 1.35 and later reject cgroup v1 by default.
 cgroupDriver: cgroupfs
 cgroupsPerQOS: true
 cgroupRoot: /$CGROUP
@@ -17,7 +17,7 @@ clusterDomain: cluster.local
 maxPods: 250
 podLogsDir: $NODE_RUN/pods
 volumePluginDir: $NODE_RUN/volume-plugins
-# The image store is this machine's disk, shared with all else on it: never delete images or evict pods for it.
+# The disk is shared with the rest of the host, so its usage should not trigger image deletion or pod eviction.
 evictionHard: {memory.available: 100Mi, nodefs.available: 1%, imagefs.available: 1%}
 imageGCHighThresholdPercent: 100
 imageGCLowThresholdPercent: 99

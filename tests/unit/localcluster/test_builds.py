@@ -1,4 +1,4 @@
-"""Image names, which images are removed, and that the Dockerfiles fit the base image."""
+"""Test image names, image pruning, and that the Dockerfiles match the base image."""
 
 import re
 
@@ -25,12 +25,12 @@ sha256:c2                  application/vnd.oci.image.manifest.v1+json sha256:old
         ("registry.invalid:5000/x", "registry.invalid:5000/x:latest"),
     ],
 )
-def test_names_are_those_that_kubelet_looks_for(name: str, full: str) -> None:
-    assert builds.full_name(name) == full
+def test_image_names_are_fully_qualified(name: str, full: str) -> None:
+    assert builds.qualify_name(name) == full
 
 
-def test_a_chart_without_values_finds_the_operator_that_was_built_here() -> None:
-    """install.yaml is made of it."""
+def test_chart_defaults_to_the_locally_built_operator_image() -> None:
+    """install.yaml is rendered from the chart's default values."""
     assert f"image: {builds.IMAGES['operator'].name}\n" in (builds.ROOT / "deploy/install.yaml").read_text()
 
 
@@ -38,12 +38,12 @@ def test_demo_installs_the_chart_with_the_built_trainer_image() -> None:
     assert f"trainerImage={builds.IMAGES['trainer'].name}" in (builds.ROOT / "tools/demo.py").read_text()
 
 
-def test_images_without_a_name_are_found() -> None:
-    assert builds.without_name(LISTING) == ["sha256:c0"]
+def test_dangling_images_are_found() -> None:
+    assert builds.find_dangling_images(LISTING) == ["sha256:c0"]
 
 
 @pytest.mark.parametrize("image", builds.IMAGES.values(), ids=builds.IMAGES)
-def test_a_dockerfile_fits_the_base_image_and_stands_alone(image: builds.Image) -> None:
+def test_dockerfile_works_with_local_and_public_base_images(image: builds.Image) -> None:
     text = (builds.ROOT / image.dockerfile).read_text()
     packages = re.search(r'^ARG PACKAGES="(.*)"$', text, re.MULTILINE)
     assert packages is not None

@@ -1,4 +1,4 @@
-"""What `down` removes from iptables, from texts as iptables-save prints them."""
+"""Test iptables cleanup and the limit of one cluster per host."""
 
 from pathlib import Path
 
@@ -28,8 +28,8 @@ COMMIT
 """
 
 
-def test_only_the_clusters_chains_and_what_jumps_to_them_are_removed() -> None:
-    assert network.cleaning_script(SAVED).splitlines() == [
+def test_cleanup_removes_only_cluster_chains_and_their_jumps() -> None:
+    assert network.build_cleanup_script(SAVED).splitlines() == [
         "*nat",
         '-D PREROUTING -m comment --comment "kubernetes service portals" -j KUBE-SERVICES',
         "-D PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT",
@@ -43,14 +43,14 @@ def test_only_the_clusters_chains_and_what_jumps_to_them_are_removed() -> None:
     ]
 
 
-def test_nothing_to_remove_is_an_empty_script() -> None:
-    assert network.cleaning_script("*filter\n:INPUT DROP [0:0]\n-A INPUT -j ACCEPT\nCOMMIT\n") == ""
+def test_cleanup_script_is_empty_without_cluster_chains() -> None:
+    assert network.build_cleanup_script("*filter\n:INPUT DROP [0:0]\n-A INPUT -j ACCEPT\nCOMMIT\n") == ""
 
 
-def test_a_second_cluster_is_refused_by_name_of_the_first(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_second_cluster_is_rejected_with_the_path_of_the_first(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     first = Layout(tmp_path / "first")
-    monkeypatch.setattr(network, "owner", lambda: first.run)
-    network.refuse_second(first)
+    monkeypatch.setattr(network, "find_owner", lambda: first.run)
+    network.reject_other_cluster(first)
     with pytest.raises(Failure, match=str(first.run)) as refusal:
-        network.refuse_second(Layout(tmp_path / "second"))
+        network.reject_other_cluster(Layout(tmp_path / "second"))
     assert f"DEEPSEEKJOB_CACHE={first.cache}" in str(refusal.value)

@@ -1,4 +1,4 @@
-"""Only the very process that was started is ever stopped."""
+"""Test that daemons are stopped reliably and that unrelated processes are never signaled."""
 
 import os
 import subprocess
@@ -11,7 +11,11 @@ import pytest
 from localcluster import processes
 
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(60)"]
-STUBBORN = [sys.executable, "-c", "import signal, time; signal.signal(15, signal.SIG_IGN); print(1); time.sleep(60)"]
+IGNORES_SIGTERM = [
+    sys.executable,
+    "-c",
+    "import signal, time; signal.signal(15, signal.SIG_IGN); print(1); time.sleep(60)",
+]
 
 
 @pytest.fixture
@@ -26,50 +30,50 @@ def start(command: list[str], record_file: Path) -> processes.Record:
     return processes.start(command, record_file, folder / "it.log", "key", [folder / "procs"], os.environ)
 
 
-def test_the_process_itself_writes_its_record_and_group(record_file: Path) -> None:
+def test_child_writes_its_record_and_joins_the_cgroup(record_file: Path) -> None:
     record = start(SLEEPER, record_file)
-    assert processes.alive(record)
+    assert processes.is_alive(record)
     assert record.fingerprint == "key"
     assert (record_file.parent / "procs").read_text() == str(record.pid)
 
 
-def test_stop_waits_until_it_is_gone(record_file: Path) -> None:
+def test_stop_waits_for_exit(record_file: Path) -> None:
     record = start(SLEEPER, record_file)
     assert processes.stop(record_file, "it")
-    assert not processes.alive(record)
+    assert not processes.is_alive(record)
     assert not record_file.exists()
     assert not processes.stop(record_file, "it")
 
 
-def test_what_ignores_term_is_killed(record_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_that_ignores_sigterm_is_killed(record_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "TERM_SECONDS", 0.2)
-    record = start(STUBBORN, record_file)
+    record = start(IGNORES_SIGTERM, record_file)
     assert processes.stop(record_file, "it")
-    assert not processes.alive(record)
+    assert not processes.is_alive(record)
 
 
 @pytest.mark.parametrize("earlier", [True, False])
-def test_a_reused_process_id_is_left_alone(record_file: Path, earlier: bool) -> None:
+def test_reused_pid_is_not_signaled(record_file: Path, earlier: bool) -> None:
     record = start(SLEEPER, record_file)
     stale = replace(record, started=record.started - 1) if earlier else replace(record, boot="another boot")
-    assert not processes.alive(stale)
+    assert not processes.is_alive(stale)
     assert not processes._stop(stale, "it")
-    assert processes.alive(record)
+    assert processes.is_alive(record)
 
 
-def test_a_torn_record_counts_as_none(tmp_path: Path) -> None:
+def test_incomplete_record_is_ignored(tmp_path: Path) -> None:
     torn = tmp_path / "torn.json"
     torn.write_text('{"pid": 1')
     assert processes.read(torn) is None
 
 
-def test_the_state_is_read_behind_a_name_with_parentheses() -> None:
+def test_stat_is_parsed_when_the_name_contains_parentheses() -> None:
     fields = " ".join(["S", *map(str, range(4, 22)), "777", "0"])
     assert processes.parse_stat(f"42 (a) b) {fields}") == ("S", 777)
 
 
-def test_a_zombie_is_not_alive() -> None:
+def test_zombie_is_not_alive() -> None:
     with subprocess.Popen(["true"]) as child:
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         _, started = processes.parse_stat(Path(f"/proc/{child.pid}/stat").read_text())
-        assert not processes.alive(processes.Record(child.pid, started, processes.boot_id(), ""))
+        assert not processes.is_alive(processes.Record(child.pid, started, processes.boot_id(), ""))

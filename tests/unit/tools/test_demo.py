@@ -1,41 +1,61 @@
-"""`make demo-down` takes away what `make demo` has put there, and nothing else."""
+"""Test the demo's host check, kubectl plugin and cleanup."""
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from localcluster.output import Failure
+from tools import demo
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture
-def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """What kubectl and helm were told, in a shell that knows no local cluster."""
-    told = tmp_path / "told"
-    told.touch()
+def command_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Replace kubectl and helm with stubs, and return the file that records their arguments."""
+    log = tmp_path / "commands.log"
+    log.touch()
     for name in ("kubectl", "helm"):
         program = tmp_path / name
-        program.write_text(f'#!/bin/sh\necho {name} "$@" >> {told}\n')
+        program.write_text(f'#!/bin/sh\necho {name} "$@" >> {log}\n')
         program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path / "cache"))
-    return told
+    return log
 
 
 def demo_down(cluster: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["make", "demo-down", f"CLUSTER={cluster}"], cwd=ROOT, capture_output=True, text=True)
 
 
-def test_a_cluster_of_ones_own_loses_the_demo_alone(typed: Path) -> None:
-    done = demo_down("kubeconfig")
-    assert done.returncode == 0, done.stderr
-    assert [line.split()[:4] for line in typed.read_text().splitlines()] == [
+def test_demo_down_removes_only_the_demo_from_a_user_cluster(command_log: Path) -> None:
+    result = demo_down("kubeconfig")
+    assert result.returncode == 0, result.stderr
+    assert [line.split()[:4] for line in command_log.read_text().splitlines()] == [
         ["kubectl", "delete", "namespace", "deepseekjob-demo"],
         ["helm", "uninstall", "deepseekjob", "-n"],
     ]
 
 
-def test_a_cluster_that_is_none_is_refused(typed: Path) -> None:
-    done = demo_down("mine")
-    assert done.returncode and "CLUSTER is 'mine'; use local" in done.stderr and not typed.read_text()
+def test_unknown_cluster_is_rejected(command_log: Path) -> None:
+    result = demo_down("mine")
+    assert result.returncode and "CLUSTER is 'mine'. Use local" in result.stderr and not command_log.read_text()
+
+
+def test_host_is_checked_before_anything_changes(
+    command_log: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(demo, "LOCALCLUSTER", ["false"])
+    with pytest.raises(Failure, match="needs root"):
+        demo.run_demo(local=True)
+    assert not (tmp_path / "cache").exists() and not command_log.read_text()
+
+
+def test_plugin_runs_outside_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path))
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    monkeypatch.setattr(demo, "ensure_environment", lambda _: Path(sys.prefix))
+    assert "history" in subprocess.check_output([demo.install_plugin(), "--help"], cwd=tmp_path, text=True)

@@ -1,4 +1,4 @@
-// Command coredns is CoreDNS with the plug-ins that config/Corefile names: most of the others bring a cloud's library.
+// Command coredns is CoreDNS with only the plugins that config/Corefile uses, which avoids compiling cloud SDKs.
 package main
 
 import (
