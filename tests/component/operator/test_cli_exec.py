@@ -8,6 +8,7 @@ from kubernetes import client
 
 from api_server import free_ports
 from ciuic_cli.cluster import AT_ONCE, Cluster
+from component_bodies import job_body
 from waiting import GUARD_SECONDS
 
 
@@ -38,7 +39,7 @@ async def test_each_pod_gives_its_own_answer(monkeypatch: pytest.MonkeyPatch) ->
         cluster = Cluster(client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")), "x")
         pods = [f"tiny-{slot}-0" for slot in range(4 * AT_ONCE)]
         answers = await asyncio.to_thread(cluster.execute_in, pods, ("true",))
-        assert await asyncio.to_thread(cluster.pods, "tiny") == [], "other calls go on as before"
+        assert await asyncio.to_thread(cluster.pods, job_body()) == [], "other calls go on as before"
     finally:
         await runner.cleanup()
     assert answers == {pod: (0, pod) for pod in pods}
