@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from ciuic_api.jobstatus import TERMINAL, CorrelatedFailure, JobStatus, Pause, State
 from ciuic_api.reasons import Reason
 
+from ..backoff import backoff_seconds
 from ..health import JUDGED, Fault
 from ..model import Fleet, Job, Plan, World
 from ..status import changed, has_made_progress, parse_time, seconds_since, timestamp
@@ -145,7 +146,7 @@ def _begun(world: World, fault: Fault) -> Pause | None:
         if not entry.site or seconds_since(entry.at, world.now) > window_seconds:
             break
         before += 1
-    seconds = min(LONGEST_PAUSE_SECONDS, PAUSE_SECONDS * 2 ** max(0, before - 1))
+    seconds = round(backoff_seconds(before, PAUSE_SECONDS, LONGEST_PAUSE_SECONDS))
     # The first restart is immediate, except for stalled ranks: they may resume when the shared cause is resolved.
     if is_correlated(world, fault) and (before or fault.reason in JUDGED):
         why = "the job failed again after a correlated failure in its namespace"
