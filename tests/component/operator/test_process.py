@@ -5,11 +5,13 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import crashing_operator
 from api_server import ApiServer
 from chat_server import Reply, chat_server
+from ciuic_api.names import token_audience
 from ciuic_api.protocol import AgentState
 from live_job import LiveJob
 from operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
@@ -290,6 +292,39 @@ async def test_only_the_jobs_own_pods_may_speak(operator: OperatorProcess, job: 
     await right.stop()
     assert operator.log.count("refused") == 2, "once per peer and reason: two of them come from one address"
     assert forged.token not in operator.log
+
+
+async def test_forged_pod_in_another_namespace_is_ignored(operator: OperatorProcess, job: LiveJob) -> None:
+    await operator.start()
+    await job.runs()
+    pod_uids, metadata = job.uids(), job.pods()["tiny-0-0"]["metadata"]
+    hostile = LiveJob(job.api, f"{job.namespace}-hostile")
+    job.api.kubectl("create", "namespace", hostile.namespace)
+    hostile.kubectl("create", "serviceaccount", "default")
+    forged = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "name": "tiny-0-1",
+            "labels": metadata["labels"] | {"ciuic.io/incarnation": "1"},
+            "ownerReferences": metadata["ownerReferences"],
+        },
+        "spec": {"containers": [{"name": "x", "image": "x"}]},
+    }
+    job.api.kubectl("create", "-n", hostile.namespace, "-f", "-", stdin=forged)
+    impostor = job.agent("tiny-0-0")
+    impostor.config = msgspec.structs.replace(impostor.config, namespace=hostile.namespace, incarnation=1)
+    audience = token_audience(hostile.namespace, "tiny", impostor.config.job_uid)
+    binding = ("--bound-object-kind=Pod", "--bound-object-name=tiny-0-1")
+    impostor.token = hostile.kubectl("create", "token", "default", f"--audience={audience}", *binding).strip()
+    impostor.start()
+    await eventually("the forged pod is refused", lambda: "tiny-0-1 (wrong-job)" in operator.log)
+    job.agents["tiny-1-1"].lose_rank()
+    await job.has("the job recovers", state="Running", attempt=2)
+    assert job.uids() == pod_uids and not impostor.told
+    await impostor.stop()
+    await job.stop_agents()
+    hostile.kubectl("delete", "pod", "tiny-0-1")
 
 
 class TestLease:
