@@ -38,7 +38,7 @@ def model(**fields: Any) -> Json:
 
 
 def node_selector_terms(count: int) -> Json:
-    required = {"nodeSelectorTerms": [{}] * count}
+    required: Json = {"nodeSelectorTerms": [{}] * count}
     return pod_spec(affinity={"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}})
 
 
