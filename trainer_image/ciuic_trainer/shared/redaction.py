@@ -18,7 +18,7 @@ from ciuic_api.protocol import Report
 MASK = "***"
 MIN_SECRET_CHARACTERS = 6
 """Shorter values are not masked. Secrets also hold settings such as `1` or `false`, which occur in ordinary text."""
-REPORT_TEXT_FIELDS = frozenset({"message", "cause", "fingerprint", "why", "line", "refused", "shortages"})
+REPORT_TEXT_FIELDS = frozenset({"message", "advice", "cause", "fingerprint", "why", "line", "refused", "shortages"})
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
 _URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
