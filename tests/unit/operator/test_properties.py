@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 import msgspec
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 
 from builders import PATH, world
@@ -90,6 +90,7 @@ def process_new_job(job_body: Json) -> None:
 @SETTINGS
 @given(fields=some_fields(SPEC_FIELDS), annotations=ANNOTATIONS, scenario=SCENARIOS)
 def test_any_spec_is_handled(fields: Json, annotations: Json, scenario: str) -> None:
+    assume(fields.get("accelerator") != "custom" or "customAccelerator" in fields)  # A CEL rule requires this.
     job_body = body({"annotations": annotations}, **({"checkpoint": {"path": PATH}} | fields))
     process_new_job(job_body)
 
