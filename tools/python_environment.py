@@ -27,32 +27,37 @@ def cache_folder() -> Path:
     return Layout.from_environment().cache
 
 
-def ensure_environment(name: str) -> Path:
-    """Return the virtual environment for requirements/<name>.txt, creating it if necessary."""
+def ensure_environment(*names: str, compile_bytecode: bool = True) -> Path:
+    """Return the virtual environment for the lock files requirements/<name>.txt, creating it if necessary."""
     layout = Layout.from_environment()
-    lock_file = REQUIREMENTS / f"{name}.txt"
-    venv = layout.cache / f"venv-{hashlib.sha256(lock_file.read_bytes()).hexdigest()[:12]}"
+    lock_files = [REQUIREMENTS / f"{name}.txt" for name in names]
+    digest = hashlib.sha256(b"".join(file.read_bytes() for file in lock_files)).hexdigest()
+    venv = layout.cache / f"venv-{digest[:12]}"
     marker = venv / ".complete"
     with locking.exclusive(layout, f"{venv.name}.lock"):
         if not marker.exists():
-            install(layout, lock_file, venv)
+            install(layout, lock_files, venv, compile_bytecode)
             marker.touch()
     return venv
 
 
-def install(layout: Layout, lock_file: Path, venv: Path) -> None:
-    """Replace `venv` with a new virtual environment that contains the packages in the lock file."""
+def install(layout: Layout, lock_files: list[Path], venv: Path, compile_bytecode: bool) -> None:
+    """Replace `venv` with a new virtual environment that contains the packages in the lock files."""
+    names = " and ".join(f"requirements/{file.name}" for file in lock_files)
+    options = [f"--requirements={file}" for file in lock_files]
+    if compile_bytecode:
+        options.append("--compile-bytecode")
     uv = python_packages.install_tool(layout, UV) / "uv"
-    print_message(f"Installing the Python packages in requirements/{lock_file.name} into {venv}")
+    print_message(f"Installing the Python packages in {names} into {venv}")
     shutil.rmtree(venv, ignore_errors=True)
     locations = {"UV_CACHE_DIR": str(layout.cache / "uv"), "VIRTUAL_ENV": str(venv)}
     environment = {"UV_HTTP_TIMEOUT": "300"} | os.environ | locations
     for arguments in (
         ["venv", "-q", "--python", sys.executable, str(venv)],
-        ["pip", "install", "--require-hashes", "--compile-bytecode", "-r", str(lock_file)],
+        ["pip", "install", "--require-hashes", *options],
     ):
         if subprocess.run([uv, *arguments], env=environment, stdout=sys.stderr).returncode != 0:
-            raise Failure(f"Cannot install requirements/{lock_file.name}. Fix the error above and try again.")
+            raise Failure(f"Cannot install {names}. Fix the error above and try again.")
 
 
 def main() -> None:

@@ -2,10 +2,10 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from localcluster.layout import Layout
 from localcluster.output import Failure
 from tools import demo
 
@@ -55,7 +55,7 @@ def test_host_is_checked_before_anything_changes(
 
 
 def test_plugin_runs_outside_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path))
+    """The plugin uses its real environment, so a dependency that is missing from the lock files fails this test."""
+    monkeypatch.setattr(Layout, "bin", tmp_path)
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    monkeypatch.setattr(demo, "ensure_environment", lambda _: Path(sys.prefix))
     assert "history" in subprocess.check_output([demo.install_plugin(), "--help"], cwd=tmp_path, text=True)
