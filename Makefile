@@ -1,9 +1,7 @@
 # Everything is a one-line target; `make check` before each commit, `make test` before each merge.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-SOURCES = operator trainer_image deploy tests tests/e2e tests/sim .
-empty :=
-export PYTHONPATH := $(subst $(empty) $(empty),:,$(addprefix $(CURDIR)/,$(SOURCES)))
+export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy:$(CURDIR)
 # Tests start hundreds of processes, and each would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
@@ -37,21 +35,21 @@ demo:       ## start a cluster, train a small model, kill a rank and watch the j
 demo-down:  ## remove the demo and the local cluster; with CLUSTER=kubeconfig the demo and the operator
 	@python3 -m tools.demo down
 
-MEASUREMENTS = bench step_times checkpoint_costs loading memory_growth
+MEASUREMENTS = bench step_times checkpoint_costs data_loading memory_growth
 bench: setup ## the measurements of docs/benchmarks.md: half an hour, on a machine with nothing else to do
-	$(IN_VENV) sh -ec 'for one in $(MEASUREMENTS); do python -m tools.$$one; done'
+	$(IN_VENV) sh -ec 'for one in $(MEASUREMENTS); do python -m tests.benchmarks.$$one; done'
 
 step-times: setup ## the time of a training step, beside other loops, on a machine with nothing else to do
-	$(IN_VENV) python -m tools.step_times
+	$(IN_VENV) python -m tests.benchmarks.step_times
 
 failures: setup ## the table of docs/failures.md
-	$(IN_VENV) python -m tools.failures
+	$(IN_VENV) python -m tests.benchmarks.fault_matrix
 
 rivals: setup ## the table of docs/comparison.md: this operator, torchrun, Jobs, JobSet, Kubeflow Trainer
-	$(IN_VENV) python -m tools.rivals
+	$(IN_VENV) python -m tests.benchmarks.comparison
 
 scale: setup ## one operator and 10,000 agents, a job of 1,000 pods, 1,000 jobs; on a machine with nothing else to do
-	$(IN_VENV) sh -ec 'python -m tools.scale; python -m tools.large_job'
+	$(IN_VENV) sh -ec 'python -m tests.benchmarks.scale; python -m tests.benchmarks.large_job'
 
 soak: setup ## the table of docs/failures.md and the long tests: hours; goes on where it was broken off
-	$(IN_VENV) sh -ec 'python -m tools.failures; python -m pytest -m soak -p resuming'
+	$(IN_VENV) sh -ec 'python -m tests.benchmarks.fault_matrix; python -m pytest -m soak -p tests.support.soak_plugin'

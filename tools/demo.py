@@ -30,7 +30,7 @@ KILL_AT_STEP = 45
 TIMEOUT_SECONDS = 900.0
 KILL_RANK_SCRIPT = f"""
 import os, pathlib, signal, time
-from ciuic_trainer.shared.progress import ProgressReader
+from ciuic_trainer.ipc.progress import ProgressReader
 rank = None
 while rank is None or rank.step < {KILL_AT_STEP}:
     time.sleep(0.01)

@@ -1,7 +1,7 @@
 """Writes the files that are made from the API models and the chart. `make gen` runs it; `--check` only compares.
 
     charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinition, with the chart's switch around it
-    operator/ciuic_api/pod_fields.py        the pod fields that a podTemplate can set
+    operator/ciuic_api/spec/pod/fields.py        the pod fields that a podTemplate can set
     docs/api.md, docs/reasons.md            for readers
     docs/learning-rate.svg                  the curves that docs/training.md speaks of
     deploy/install.yaml                     the chart with its default values, for those without Helm
@@ -21,21 +21,21 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+
+from ciuic_api.codegen.crd import custom_resource_definition
+from ciuic_api.codegen.docs import api_markdown, reasons_markdown
+from ciuic_api.training.learning_rate import Curve
+from ciuic_api.training.spec import Training
+from ciuic_cli.views.lr_image import svg
+from ciuic_cli.views.lr_series import Plan, plan
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_folder
-
-from ciuic_api.crd import custom_resource_definition
-from ciuic_api.docs import api_markdown, reasons_markdown
-from ciuic_api.learning_rate import Curve
-from ciuic_api.training import Training
-from ciuic_cli.chart import svg
-from ciuic_cli.curves import Plan, plan
 
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
 CRD = CHART / "templates/crd.yaml"
 INSTALL = ROOT / "deploy/install.yaml"
-POD_FIELDS = ROOT / "operator/ciuic_api/pod_fields.py"
+POD_FIELDS = ROOT / "operator/ciuic_api/spec/pod/fields.py"
 NAMESPACE = "deepseekjob-system"
 
 CRD_HEAD = """\

@@ -71,23 +71,6 @@ from deepspeed.ops.op_builder import CPUAdamBuilder; CPUAdamBuilder().load()"
 RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' ' -f2- > /opt/ciuic/data/kjv.txt \
     && test "$(wc -c < /opt/ciuic/data/kjv.txt)" -gt 4000000
 
-# The prepared data depend on these files only, so that other changes do not make them anew.
-FROM dependencies AS text
-COPY operator/ciuic_api/__init__.py operator/ciuic_api/phases.py /opt/ciuic/lib/ciuic_api/
-COPY trainer_image/ciuic_trainer/__init__.py /opt/ciuic/lib/ciuic_trainer/
-COPY trainer_image/ciuic_trainer/shared/__init__.py \
-     trainer_image/ciuic_trainer/shared/progress.py \
-     trainer_image/ciuic_trainer/shared/stays.py /opt/ciuic/lib/ciuic_trainer/shared/
-COPY trainer_image/ciuic_trainer/train/__init__.py \
-     trainer_image/ciuic_trainer/train/data.py \
-     trainer_image/ciuic_trainer/train/errors.py \
-     trainer_image/ciuic_trainer/train/mixture.py \
-     trainer_image/ciuic_trainer/train/order.py \
-     trainer_image/ciuic_trainer/train/permutation.py \
-     trainer_image/ciuic_trainer/train/text.py \
-     trainer_image/ciuic_trainer/train/tokenize.py /opt/ciuic/lib/ciuic_trainer/train/
-RUN python -m ciuic_trainer.train.tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv
-
 FROM dependencies
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
@@ -95,15 +78,15 @@ LABEL org.opencontainers.image.title="deepseek-train" \
       org.opencontainers.image.description="Agent and ZeRO-3 trainer of a DeepSeekJob's rank pods" \
       io.ciuic.march.x86_64="${MARCH_X86_64}" \
       io.ciuic.march.aarch64="${MARCH_AARCH64}"
-COPY --from=text /opt/ciuic/data/kjv /opt/ciuic/data/kjv
 
 # Our own code is the last layer, so that changing it rebuilds in seconds.
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.train.tokenize "$@"\n' > /opt/ciuic/venv/bin/ciuic-tokenize \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.export "$@"\n' > /opt/ciuic/venv/bin/ciuic-export \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.importing "$@"\n' > /opt/ciuic/venv/bin/ciuic-import \
-    && chmod 755 /opt/ciuic/venv/bin/ciuic-*
+    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.tokenize "$@"\n' > /opt/ciuic/venv/bin/ciuic-tokenize \
+    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.export "$@"\n' > /opt/ciuic/venv/bin/ciuic-export \
+    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.import_checkpoint "$@"\n' > /opt/ciuic/venv/bin/ciuic-import \
+    && chmod 755 /opt/ciuic/venv/bin/ciuic-* \
+    && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv
 
 ENTRYPOINT ["python", "-m", "ciuic_trainer.agent"]

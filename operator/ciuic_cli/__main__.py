@@ -14,21 +14,22 @@ from rich.text import Text
 
 from ciuic_api import KIND
 from ciuic_api.chaos import Chaos
-from ciuic_api.jobstatus import TERMINAL, State
 from ciuic_api.names import LABEL_WATCHDOG, NODE_NAME
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_cli.client.job_summary import Snapshot, avoided, describe_excluded_nodes, snapshot, watched
+from ciuic_cli.client.kube import ALL_SECONDS, Cluster
+from ciuic_cli.client.s3 import objects_beside
+from ciuic_cli.commands.chaos import IN_POD, pod_of
+from ciuic_cli.commands.diagnostics import evidence_report, failures, printing, slots, why_none
+from ciuic_cli.common.console import console
+from ciuic_cli.common.errors import CliError, Refused, Unreachable
+from ciuic_cli.views.history import history_view
+from ciuic_cli.views.status import job_line, job_list, job_view
 
-from . import chart, curves, plot, submitting
-from . import cluster as clusters
-from . import logs as log_lines
-from .bucket import objects_beside
-from .chaotic import IN_POD, pod_of
-from .cluster import ALL_SECONDS, Cluster
-from .console import console
-from .errors import CliError, Refused, Unreachable
-from .evidence import evidence_report, failures, printing, slots, why_none
-from .history import history_view
-from .snapshot import Snapshot, avoided, describe_excluded_nodes, snapshot, watched
-from .view import job_line, job_list, job_view
+from .client import kube as clusters
+from .commands import logs as log_lines
+from .commands import submit as submitting
+from .views import lr_image, lr_series, lr_terminal
 
 LOOK_SECONDS = 1.0
 CHART_POINTS = 240
@@ -294,7 +295,7 @@ def lr(
     for warning in submission.warnings:
         raise CliError(warning)
     trainings = {job["metadata"]["name"]: submitting.training(job) for job in submission.jobs}
-    found = [(name, curves.plan(training, CHART_POINTS)) for name, training in trainings.items() if training]
+    found = [(name, lr_series.plan(training, CHART_POINTS)) for name, training in trainings.items() if training]
     if not found:
         raise CliError(f"{file} holds no job with spec.training; a command keeps its own learning rate")
     if draw is not None and len(found) > 1:
@@ -303,11 +304,11 @@ def lr(
         raise CliError(f"--draw is {draw}; let its name end with .png or .svg")
     for name, plan in found:
         out.print(Text(f"{name}: {plan.title}", style="bold"))
-        out.print(plot.terminal(plan, *CHART_CHARACTERS), crop=False, no_wrap=True)
+        out.print(lr_terminal.terminal(plan, *CHART_CHARACTERS), crop=False, no_wrap=True)
         for landmark, step in plan.landmarks:
             out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in plan.at(step))}")
         if draw is not None:
-            draw.write_bytes(chart.png(plan) if draw.suffix == ".png" else chart.svg(plan).encode())
+            draw.write_bytes(lr_image.png(plan) if draw.suffix == ".png" else lr_image.svg(plan).encode())
 
 
 def _kept_in_store(cluster: Cluster, job: submitting.Json, failure: submitting.Json) -> tuple[dict[str, bytes], str]:

@@ -17,18 +17,20 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
-from . import handlers, settings
-from .assembly import Parts, assemble
-from .certificates import make_server, obtain_authority, server_context
-from .clock import machine_time
-from .errors import KubeError, LeaseRefused, NotFound, OperatorError
-from .kube import Kube
+from ciuic_operator.agent_server.certificates import make_server, obtain_authority, server_context
+from ciuic_operator.core.clock import machine_time
+from ciuic_operator.core.errors import KubeError, LeaseRefused, NotFound, OperatorError
+from ciuic_operator.core.settings import Settings, SettingsError
+from ciuic_operator.kube.client import Kube
+from ciuic_operator.kube.leader_election import Lease
+from ciuic_operator.kube.transport import Transport
+from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.telemetry.probes import Probes
+
+from .app import Parts, assemble
+from .controller import handlers
+from .core import settings
 from .label_webhook import serve_webhook
-from .lease import Lease
-from .metrics import Metrics
-from .probes import Probes
-from .settings import Settings, SettingsError
-from .transport import Transport
 
 log = logging.getLogger("ciuic_operator")
 

@@ -13,9 +13,8 @@ import msgspec
 from aiohttp import web
 
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-
-from .errors import OperatorError
-from .kube import LABEL_WEBHOOK_NAME, JsonObject, Kube
+from ciuic_operator.core.errors import OperatorError
+from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube
 
 log = logging.getLogger(__name__)
 

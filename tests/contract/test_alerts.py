@@ -2,16 +2,15 @@
 
 import json
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from ciuic_api.alerting import RECEIVER_NAME_MAX, AlertKind, AlertRoute
-from ciuic_operator.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, receivers
+from ciuic_api.spec.alerts import RECEIVER_NAME_MAX, AlertKind, AlertRoute
+from ciuic_operator.core.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, receivers
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 SCHEMA: dict[str, Any] = json.loads((ROOT / "charts/deepseekjob/values.schema.json").read_text())
 RECEIVER = SCHEMA["definitions"]["receiver"]["properties"]
 DOC = (ROOT / "docs/alerts.md").read_text()

@@ -1,7 +1,6 @@
 """What README and docs tell people to type, to open and to apply exists."""
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,11 +8,11 @@ import typer.main
 import yaml
 
 from ciuic_api import KIND
-from ciuic_api.job import JobSpec
-from ciuic_api.training import Training
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.training.spec import Training
 from ciuic_cli.__main__ import app
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
 SAMPLES = [

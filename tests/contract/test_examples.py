@@ -2,20 +2,19 @@
 
 import ast
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
 from ciuic_api import API_VERSION, KIND, names
-from ciuic_api.job import JobSpec
-from ciuic_api.jobstatus import JobStatus
-from ciuic_api.pod_settings import HugePages, RdmaMode
-from ciuic_operator.manifests import Platform, rank_pod
-from ciuic_operator.model import Job
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.pod.settings import HugePages, RdmaMode
+from ciuic_api.status.job import JobStatus
+from ciuic_operator.core.model import Job
+from ciuic_operator.pods.builder import Platform, rank_pod
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 FILES = sorted((ROOT / "deploy/examples").glob("*.yaml"))
 DOCUMENTS: list[tuple[str, dict[str, Any]]] = [
     (file.name, document) for file in FILES for document in yaml.safe_load_all(file.read_text())

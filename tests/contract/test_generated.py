@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import yaml
 
-from ciuic_api.crd import custom_resource_definition
-from ciuic_api.docs import api_markdown, reasons_markdown
-from ciuic_api.job import JobSpec
-from ciuic_api.mutability import FIXED, WHILE_SUSPENDED
+from ciuic_api.codegen.crd import custom_resource_definition
+from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.mutability import FIXED, WHILE_SUSPENDED
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 
 

@@ -3,12 +3,12 @@
 Read from install.yaml, which is rendered from the chart.
 """
 
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
+
 DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()))
 (DEPLOYMENT,) = [document for document in DOCUMENTS if document["kind"] == "Deployment"]
 POD: dict[str, Any] = DEPLOYMENT["spec"]["template"]["spec"]
@@ -45,6 +45,6 @@ def test_no_image_is_pulled_by_a_moving_tag() -> None:
 
 
 def test_the_operator_reads_what_the_chart_sets() -> None:
-    source = (ROOT / "operator/ciuic_operator/settings.py").read_text()
+    source = (ROOT / "operator/ciuic_operator/core/settings.py").read_text()
     for entry in CONTAINER["env"]:
         assert f'"{entry["name"]}"' in source, entry["name"]

@@ -1,16 +1,15 @@
 """docs/metrics.md lists exactly what is exported. Dashboards and alert rules name it: a change here breaks somebody's."""
 
 from dataclasses import replace
-from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-import builders
-from ciuic_api.accounts import STAGES, Stages
-from ciuic_api.jobstatus import Condition, JobStatus, LedgerEntry, RestartCounts, SlowRank, State
-from ciuic_operator.metrics import Metrics
+from ciuic_api.status.goodput import STAGES, Stages
+from ciuic_api.status.job import Condition, JobStatus, LedgerEntry, RestartCounts, SlowRank, State
+from ciuic_operator.telemetry.metrics import Metrics
+from tests.support import ROOT, builders
 
-DOCS = Path(__file__).resolve().parents[2] / "docs/metrics.md"
+DOCS = ROOT / "docs/metrics.md"
 
 
 FAILED = LedgerEntry(at="", reason="RankKilled", fingerprint="k", counted=True, step=9, attempt=1)

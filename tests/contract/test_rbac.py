@@ -1,14 +1,13 @@
 """The chart's roles grant exactly what the operator's calls need: nothing missing, nothing more."""
 
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-from ciuic_operator.kube import RULES
+from ciuic_operator.kube.client import RULES
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [d for d in yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()) if d]
 OPERATOR = "deepseekjob"
 CA_SECRET = "deepseekjob-hub-ca"

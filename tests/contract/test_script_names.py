@@ -4,11 +4,10 @@ Python puts a script's own folder first on its path: a `venv.py` beside it is wh
 """
 
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
 
 
 @pytest.mark.parametrize("folder", ["tools", "deploy/localcluster"])

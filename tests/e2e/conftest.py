@@ -11,18 +11,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
-import jobs
-import leftovers
 import pytest
-from bucket import S3
-from commands import ROOT, Command, localcluster
-from jobs import CACHE, TrainingJob
-from leftovers import fresh_namespace
-from pod_lives import pod_lives
 
-from api_reader import reader
-from api_server import ESTABLISHED, connected
-from recorded_traces import Lives
+from tests.support import ROOT
+from tests.support.cluster import cleanup, jobs
+from tests.support.cluster.bucket import S3
+from tests.support.cluster.cleanup import fresh_namespace
+from tests.support.cluster.commands import Command, localcluster
+from tests.support.cluster.jobs import CACHE, TrainingJob
+from tests.support.cluster.pod_events import pod_lives
+from tests.support.processes.api_client import reader
+from tests.support.processes.api_server import ESTABLISHED, connected
+from tests.support.recorded_traces import Lives
 
 CHART = ROOT / "charts/deepseekjob"
 RELEASE = "deepseekjob"
@@ -97,7 +97,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
 @pytest.fixture(scope="session")
 def chart(helm: Command, kubectl: Command) -> None:
     """The chart as it is in the checkout, installed, and nothing of earlier tests. Does not wait for the operator."""
-    leftovers.sweep(kubectl, helm, RELEASE_NAMESPACE)
+    cleanup.sweep(kubectl, helm, RELEASE_NAMESPACE)
     helm(
         *("install", RELEASE, str(CHART), "--namespace", RELEASE_NAMESPACE, "--create-namespace"),
         *("--set", VALUES, "--take-ownership"),
@@ -145,7 +145,7 @@ class Operator:
     @contextmanager
     def crash_at(self, point: str, field: str, value: int) -> Iterator[None]:
         """Run the operator through `crashing_operator.py` for the duration of the context."""
-        source = (ROOT / "tests/crashing_operator.py").read_text()
+        source = (ROOT / "tests/support/processes/crashing_operator.py").read_text()
         self._set_command(["python", "-c", source, point, field, str(value)])
         try:
             yield

@@ -12,10 +12,12 @@ from typing import Any
 
 import pytest
 import yaml
-from commands import ROOT, Command
-from conftest import CHART, RELEASE, RELEASE_NAMESPACE, Operator
-from jobs import wait_until
-from leftovers import fresh_namespace
+
+from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, Operator
+from tests.support import ROOT
+from tests.support.cluster.cleanup import fresh_namespace
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("policies_in_force")]
 

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from commands import Command
-from conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
-from jobs import TrainingJob, counting, wait_until
-from leftovers import make_namespace
-from localcluster.layout import BRIDGE_IP
 
-from chat_server import chat_server_aside
+from localcluster.layout import BRIDGE_IP
+from tests.e2e.conftest import CHART, RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
+from tests.support.cluster.cleanup import make_namespace
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import TrainingJob, counting, wait_until
+from tests.support.fakes.chat_server import chat_server_aside
 
 pytestmark = pytest.mark.e2e
 

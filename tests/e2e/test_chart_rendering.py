@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 import yaml
-from conftest import CHART, _binary
+
+from tests.e2e.conftest import CHART, _binary
 
 pytestmark = pytest.mark.e2e
 RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}

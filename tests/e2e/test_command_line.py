@@ -4,9 +4,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from commands import Command
-from conftest import Apply
-from jobs import counting, restarts, script
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import counting, restarts, script
 
 pytestmark = pytest.mark.e2e
 

@@ -1,28 +1,28 @@
 """A trained model leaves its checkpoints as others load it: transformers finds the held-out loss that the trainer had."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from commands import Command
-from jobs import S3_BUCKET, S3_ENDPOINT, SECRET, STEPS, Reference, wait_until
 
-from ciuic_api.training import Training
+from ciuic_api.training.spec import Training
+from tests.support import ROOT
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import S3_BUCKET, S3_ENDPOINT, SECRET, STEPS, Reference, wait_until
 
 pytestmark = pytest.mark.e2e
-EXAMPLE = Path(__file__).resolve().parents[2] / "deploy/examples/export.yaml"
+EXAMPLE = ROOT / "deploy/examples/export.yaml"
 WORLD_SIZE = 2
 
 HELD_OUT_LOSS = f"""
 import torch, transformers
 from pathlib import Path
-from ciuic_api.training import Training
-from ciuic_trainer.train.data import Split, TokenSplit, batch
-from ciuic_trainer.train.documents import positions
-from ciuic_trainer.train.mixture import Mixture
-from ciuic_trainer.train.order import sample_order
-from ciuic_trainer.train.shards import LocalFiles
+from ciuic_api.training.spec import Training
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
+from ciuic_trainer.train.model.document_mask import positions
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sources import LocalFiles
 training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 20, "batches": 2}}}})
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))

@@ -3,10 +3,11 @@
 from typing import Any
 
 import pytest
-from commands import Command
-from conftest import Apply
-from jobs import TrainingJob, script
-from ranks import send
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import TrainingJob, script
+from tests.support.cluster.ranks import send
 
 pytestmark = pytest.mark.e2e
 JOBS = 6

@@ -10,10 +10,12 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from commands import ROOT, localcluster
-from jobs import wait_until
+
 from localcluster import cgroups, network
-from site_faults import pid_of
+from tests.support import ROOT
+from tests.support.cluster.commands import localcluster
+from tests.support.cluster.faults import pid_of
+from tests.support.cluster.jobs import wait_until
 
 pytestmark = pytest.mark.e2e
 S3 = "http://10.88.0.1:7070/health"

@@ -13,8 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from commands import ROOT, localcluster
+
 from localcluster import cgroups
+from tests.support import ROOT
+from tests.support.cluster.commands import localcluster
 from tools.python_environment import cache_folder
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]

@@ -5,11 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from commands import ROOT, Command, localcluster
-from conftest import Apply
-from jobs import RANK, TrainingJob, counting, restarts, script, wait_until
 
-from recorded_traces import Lives, must_be
+from tests.e2e.conftest import Apply
+from tests.support import ROOT
+from tests.support.cluster.commands import Command, localcluster
+from tests.support.cluster.jobs import RANK, TrainingJob, counting, restarts, script, wait_until
+from tests.support.recorded_traces import Lives, must_be
 
 pytestmark = pytest.mark.e2e
 IMAGE = "ciuic/agent-only:test"

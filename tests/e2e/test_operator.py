@@ -4,9 +4,10 @@ import json
 import time
 
 import pytest
-from conftest import Apply, Operator
-from jobs import TrainingJob, counting, script, tiny, wait_until
-from site_faults import cut_off
+
+from tests.e2e.conftest import Apply, Operator
+from tests.support.cluster.faults import cut_off
+from tests.support.cluster.jobs import TrainingJob, counting, script, tiny, wait_until
 
 pytestmark = pytest.mark.e2e
 

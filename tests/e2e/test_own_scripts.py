@@ -5,9 +5,11 @@ from typing import Any
 
 import pytest
 import yaml
-from commands import ROOT, Command
-from conftest import Apply
-from jobs import SECRET, TrainingJob, wait_until
+
+from tests.e2e.conftest import Apply
+from tests.support import ROOT
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import SECRET, TrainingJob, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -3,8 +3,9 @@
 import json
 
 import pytest
-from conftest import Apply
-from jobs import script, wait_until
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster.jobs import script, wait_until
 
 pytestmark = pytest.mark.e2e
 

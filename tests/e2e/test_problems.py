@@ -3,9 +3,10 @@
 from typing import Any
 
 import pytest
-from commands import Command
-from conftest import Apply
-from jobs import S3_KEY, S3_SECRET, TrainingJob, tiny
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import S3_KEY, S3_SECRET, TrainingJob, tiny
 
 pytestmark = pytest.mark.e2e
 

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from signal import Signals
 
 import pytest
-from bucket import S3
-from conftest import Apply, Operator
-from jobs import STEPS, TrainingJob, counting, wait_until
-from ranks import send
+
+from tests.e2e.conftest import Apply, Operator
+from tests.support.cluster.bucket import S3
+from tests.support.cluster.jobs import STEPS, TrainingJob, counting, wait_until
+from tests.support.cluster.ranks import send
 
 pytestmark = pytest.mark.e2e
 

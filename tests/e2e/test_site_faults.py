@@ -3,10 +3,11 @@
 import time
 
 import pytest
-from bucket import S3
-from conftest import Apply
-from jobs import TrainingJob, script, tiny, wait_until
-from site_faults import apart, frozen, image_gone, silent_watches, slow, tagged
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster.bucket import S3
+from tests.support.cluster.faults import apart, frozen, image_gone, silent_watches, slow, tagged
+from tests.support.cluster.jobs import TrainingJob, script, tiny, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 ENDLESS = 1_000_000

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from commands import Command
-from conftest import SELECTOR, Apply, Operator
-from jobs import TrainingJob, script, wait_until
-from leftovers import fresh_namespace
+
+from tests.e2e.conftest import SELECTOR, Apply, Operator
+from tests.support.cluster.cleanup import fresh_namespace
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import TrainingJob, script, wait_until
 
 pytestmark = pytest.mark.e2e
 

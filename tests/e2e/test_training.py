@@ -3,12 +3,12 @@
 import math
 
 import pytest
-from bucket import S3
-from commands import Command
-from conftest import Apply, Operator
-from jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
 
-from recorded_traces import Lives, must_be
+from tests.e2e.conftest import Apply, Operator
+from tests.support.cluster.bucket import S3
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import STEPS, Reference, Run, TrainingJob, counting, restarts, tiny, wait_until
+from tests.support.recorded_traces import Lives, must_be
 
 pytestmark = pytest.mark.e2e
 VOCABULARY = 1024

@@ -8,20 +8,14 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
-from actor import STEP_SECONDS, Actor
-from clock import EPOCH, Clock
-from store import Store
-from truth import Cause, Truth, Violation, identity
-
-import builders
-from ciuic_api.job import JobSpec
-from ciuic_api.jobstatus import JobStatus
-from ciuic_api.lineage import CheckpointId, Skip
 from ciuic_api.names import SPARE, pod_name
-from ciuic_api.protocol import Directive, Report
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.lineage import CheckpointId, Skip
+from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
-from ciuic_operator.model import (
+from ciuic_operator.core.model import (
     FRESH_SECONDS,
     Agent,
     CreatePod,
@@ -35,9 +29,14 @@ from ciuic_operator.model import (
     Pod,
     World,
 )
-from ciuic_operator.planner.ladder import looks_elsewhere
-from ciuic_operator.silence import ring
-from recorded_traces import Lives
+from ciuic_operator.diagnosis.heartbeats import ring
+from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from tests.sim.clock import EPOCH, Clock
+from tests.sim.invariants import Cause, Truth, Violation, identity
+from tests.sim.pod import STEP_SECONDS, Actor
+from tests.sim.store import Store
+from tests.support import builders
+from tests.support.recorded_traces import Lives
 
 START_SECONDS = (0.5, 4.0)
 """From a pod's creation until its container runs."""

@@ -2,13 +2,12 @@
 
 from collections.abc import Callable
 
-from actor import COLLECTIVE, STEP_SECONDS, Actor
-from cluster import Cluster
-from truth import LATE_SECONDS
-
 from ciuic_api.names import SPARE
-from ciuic_api.protocol import AgentState
 from ciuic_api.reasons import Reason
+from ciuic_api.wire.messages import AgentState
+from tests.sim.cluster import Cluster
+from tests.sim.invariants import LATE_SECONDS
+from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Actor
 
 AGAIN_SECONDS = 2.0
 FOR_LONG_SECONDS = 300.0

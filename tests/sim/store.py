@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ciuic_api.lineage import Attempt, CheckpointId, chain
-from ciuic_api.protocol import Owner, RunState, StoreState
+from ciuic_api.wire.lineage import Attempt, CheckpointId, chain
+from ciuic_api.wire.messages import Owner, RunState, StoreState
 
 
 @dataclass

@@ -8,21 +8,25 @@ from dataclasses import replace
 
 import pytest
 from msgspec.structs import replace as changed
-from stories import begin, what_is_wrong
 
-from ciuic_api.jobstatus import JobStatus
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import AgentState, Directive, Report, StoreState
 from ciuic_api.reasons import Reason
-from ciuic_operator import health, planner, silence
-from ciuic_operator.health import Fault
-from ciuic_operator.model import Plan, Pod, World
-from ciuic_operator.planner import JobPhase, failing, hanging, losing, restore, starting, suspending
-from ciuic_operator.planner.directives import directives
-from ciuic_operator.planner.restore import Choice, Verdict
-from ciuic_operator.silence import Lost
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AgentState, Directive, Report, StoreState
+from ciuic_operator import planner
+from ciuic_operator.core.model import Plan, Pod, World
+from ciuic_operator.diagnosis import faults, heartbeats
+from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.diagnosis.heartbeats import Lost
+from ciuic_operator.planner import JobPhase
+from ciuic_operator.planner.checkpoints import selection
+from ciuic_operator.planner.checkpoints.selection import Choice, Verdict
+from ciuic_operator.planner.lifecycle import startup, suspend
+from ciuic_operator.planner.lifecycle.directives import directives
+from ciuic_operator.planner.recovery import failure_policy, hang, lost_pod
 from ciuic_trainer.agent import supervisor
 from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, Local
+from tests.sim.scenarios import begin, what_is_wrong
 
 SEEDS = 60
 """Told until one has noticed."""
@@ -32,15 +36,15 @@ Choose = Callable[[JobStatus, dict[int, Report], int, bool], Choice]
 
 
 def choosing(patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], Choice]) -> None:
-    sound = restore.choose
-    patch.setattr(starting, "choose", lambda status, reports, nodes, has_store: broken(sound, status, reports, nodes))
+    sound = selection.choose
+    patch.setattr(startup, "choose", lambda status, reports, nodes, has_store: broken(sound, status, reports, nodes))
 
 
 def dead_branches_count(patch: Patch) -> None:
     def everything(found: Iterable[CheckpointId], _tip: int, _attempts: object) -> list[CheckpointId]:
         return sorted(found, reverse=True)
 
-    patch.setattr(restore, "on_lineage", everything)
+    patch.setattr(selection, "on_lineage", everything)
 
 
 def instead_of_waiting(patch: Patch, choice: Choice) -> None:
@@ -112,7 +116,7 @@ def a_model_that_diverged_goes_on_from_the_newest(patch: Patch) -> None:
 
 
 def bad_samples_come_back_after_another_failure(patch: Patch) -> None:
-    patch.setattr(starting, "untold", lambda _restored, _attempts: ())
+    patch.setattr(startup, "untold", lambda _restored, _attempts: ())
 
 
 def an_old_look_at_the_run_will_do(patch: Patch) -> None:
@@ -120,12 +124,12 @@ def an_old_look_at_the_run_will_do(patch: Patch) -> None:
         agent = world.heard[0]
         run = agent.report.run
         if run is None:
-            return starting.release(world)
+            return startup.release(world)
         run = changed(run, scanned_attempt=world.job.status.attempt)
         fresh = replace(agent, report=changed(agent.report, run=run))
-        return starting.release(replace(world, agents={**world.agents, agent.pod_uid: fresh}))
+        return startup.release(replace(world, agents={**world.agents, agent.pod_uid: fresh}))
 
-    rules = tuple(broken if rule is starting.release else rule for rule in planner.RULES[JobPhase.PREPARING])
+    rules = tuple(broken if rule is startup.release else rule for rule in planner.RULES[JobPhase.PREPARING])
     patch.setitem(planner.RULES, JobPhase.PREPARING, rules)
 
 
@@ -133,9 +137,9 @@ def silence_is_a_fault(patch: Patch) -> None:
     def broken(world: World) -> list[Fault]:
         silent = [slot for slot, agent in world.heard.items() if not agent.connected]
         lost = [Fault(reason=Reason.NODE_LOST, slot=slot, message=f"slot {slot} is silent") for slot in silent]
-        return health.faults(world) + lost
+        return faults.faults(world) + lost
 
-    patch.setattr(failing, "faults", broken)
+    patch.setattr(failure_policy, "faults", broken)
 
 
 def neighbours_are_not_asked(patch: Patch) -> None:
@@ -143,25 +147,25 @@ def neighbours_are_not_asked(patch: Patch) -> None:
         agent = world.heard.get(pod.slot)
         return Lost(pod, agent.heard_seconds_ago if agent is not None else 0.0)
 
-    patch.setattr(silence, "_judged", broken)
+    patch.setattr(heartbeats, "_judged", broken)
 
 
 def losing_by(patch: Patch, judge: Callable[[World, Pod], Lost]) -> None:
-    def broken(world: World, seconds: float = silence.LOST_SECONDS) -> tuple[Lost, ...]:
+    def broken(world: World, seconds: float = heartbeats.LOST_SECONDS) -> tuple[Lost, ...]:
         found = (judge(world, pod) for pod in world.current.values())
         return tuple(one for one in found if one.seconds >= seconds)
 
-    patch.setattr(losing, "lost_pods", broken)
+    patch.setattr(lost_pod, "lost_pods", broken)
 
 
 def most_pods_can_be_lost(patch: Patch) -> None:
-    losing_by(patch, silence._judged)
+    losing_by(patch, heartbeats._judged)
 
 
 def neighbours_are_believed_alone(patch: Patch) -> None:
     def judge(world: World, pod: Pod) -> Lost:
         others = {uid: agent for uid, agent in world.agents.items() if uid != pod.uid}
-        return silence._judged(replace(world, agents=others), pod)
+        return heartbeats._judged(replace(world, agents=others), pod)
 
     losing_by(patch, judge)
 
@@ -189,11 +193,11 @@ def a_spare_is_told_to_run(patch: Patch) -> None:
 
 
 def a_suspended_job_goes_on_as_the_same_attempt(patch: Patch) -> None:
-    patch.setattr(suspending, "next_attempt", lambda _world, status: status)
+    patch.setattr(suspend, "next_attempt", lambda _world, status: status)
 
 
 def ranks_that_hang_are_left_alone(patch: Patch) -> None:
-    rules = tuple(rule for rule in planner.RULES[JobPhase.ACTIVE] if rule is not hanging.hanging)
+    rules = tuple(rule for rule in planner.RULES[JobPhase.ACTIVE] if rule is not hang.hanging)
     patch.setitem(planner.RULES, JobPhase.ACTIVE, rules)
 
 

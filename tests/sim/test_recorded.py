@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 import pytest
-from cluster import END_SECONDS, START_SECONDS, Cluster
-from stories import DEADLINES, go_on
-from test_stories_told import begin, delete_pod, hang, kill_rank, slot, trains, wait_until
 
-from recorded_traces import FOLDER, must_be, recorded
+from tests.sim.cluster import END_SECONDS, START_SECONDS, Cluster
+from tests.sim.scenarios import DEADLINES, go_on
+from tests.sim.test_scenarios import begin, delete_pod, hang, kill_rank, slot, trains, wait_until
+from tests.support.recorded_traces import FOLDER, must_be, recorded
 
 
 def suspended_and_resumed(cluster: Cluster) -> None:

@@ -8,8 +8,9 @@ the job ends.
 import os
 
 import pytest
-from stories import begin, drawn, shortest, told_short, what_is_wrong
-from test_mutations import silence_is_a_fault
+
+from tests.sim.scenarios import begin, drawn, shortest, told_short, what_is_wrong
+from tests.sim.test_mutations import silence_is_a_fault
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "500"))
 

@@ -9,14 +9,15 @@ from typing import Any
 
 import pytest
 
-from builders import quiet
-from ciuic_api.protocol import decode_report, encode
+from ciuic_api.wire.messages import decode_report, encode
 from ciuic_trainer import progress
-from ciuic_trainer.agent.reporting import Pace, rank_states
-from ciuic_trainer.shared import collectives, ptracers
-from ciuic_trainer.shared.progress import Phase, ProgressReader, create
-from ciuic_trainer.shared.rank_env import ATTEMPT, PROGRESS_FILE
-from waiting import until
+from ciuic_trainer.agent.ranks.reporting import Pace, rank_states
+from ciuic_trainer.ipc import flight_recorder
+from ciuic_trainer.ipc.progress import Phase, ProgressReader, create
+from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
+from ciuic_trainer.system import ptrace
+from tests.support.builders import quiet
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -72,14 +73,14 @@ def test_a_script_that_was_not_forked_can_be_looked_into(
     record: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer, allowed = tmp_path / "collectives", []
-    monkeypatch.setenv(collectives.ENV, str(answer))
-    monkeypatch.setattr(ptracers, "allow", lambda: allowed.append(True))
+    monkeypatch.setenv(flight_recorder.ENV, str(answer))
+    monkeypatch.setattr(ptrace, "allow", lambda: allowed.append(True))
     progress.step(1)
     assert allowed, "to whoever reads its stacks"
 
     def has_answered() -> bool:
         if not answer.exists():
-            collectives.ask(answer)
+            flight_recorder.ask(answer)
         return answer.exists()
 
     until(has_answered)

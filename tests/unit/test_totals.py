@@ -3,9 +3,9 @@
 import re
 from pathlib import Path
 
-from tools.totals import main, totals
+from tests.support import ROOT
+from tools.junit_summary import main, totals
 
-ROOT = Path(__file__).resolve().parents[2]
 RESULTS = '<testsuites><testsuite tests="{}" failures="{}" errors="{}" skipped="{}"/></testsuites>'
 
 

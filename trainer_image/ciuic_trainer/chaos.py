@@ -5,9 +5,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ciuic_api import agent_config
 from ciuic_api.chaos import Chaos
-from ciuic_trainer.shared import chaos
+from ciuic_api.wire import agent_config
+
+from .ipc import fault_injection
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
@@ -19,9 +20,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
     attempts = sorted(scratch.glob("attempt-*"), key=lambda folder: int(folder.name.partition("-")[2]))
     try:
         if not attempts:
-            raise chaos.NotArmedError("no attempt has been started here")
-        pid = chaos.inflict(chaos.file_of(attempts[-1], rank), what)
-    except chaos.NotArmedError as error:
+            raise fault_injection.NotArmedError("no attempt has been started here")
+        pid = fault_injection.inflict(fault_injection.file_of(attempts[-1], rank), what)
+    except fault_injection.NotArmedError as error:
         sys.exit(f"rank {rank} can not be hurt: {error}")
     return f"process {pid}"
 

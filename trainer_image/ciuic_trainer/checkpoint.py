@@ -26,18 +26,15 @@ from typing import Any, Protocol
 import msgspec
 import torch
 
-from ciuic_api.protocol import STOPPED_EXIT_CODE
-
-from . import progress
-from .shared.messages import Record, Sender
-from .shared.rank_env import ATTEMPT, RankEnv
-from .shared.resharding import BUFFER, PARTITIONED
-from .shared.shard_format import Shard
-from .train.copying import Copying
-from .train.deepspeed_adapter import Engine, is_engine
-from .train.device import Device, vendor_of
-from .train.errors import RestoreError, TrainerError
-from .train.state import (
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic_trainer.checkpointing.resharding import BUFFER, PARTITIONED
+from ciuic_trainer.checkpointing.shard_format import Shard
+from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
+from ciuic_trainer.train.base.device import Device, vendor_of
+from ciuic_trainer.train.base.errors import RestoreError, TrainerError
+from ciuic_trainer.train.checkpoints.async_writer import Copying
+from ciuic_trainer.train.checkpoints.state import (
     Snapshot,
     TrainState,
     finite,
@@ -46,6 +43,9 @@ from .train.state import (
     restore_random_generators,
     snapshot,
 )
+from ciuic_trainer.train.engine.adapter import Engine, is_engine
+
+from . import progress
 
 OTHERS = f"{BUFFER}user state"
 """What is not the engine's, in the format of torch.save. The name of no buffer has blanks."""

@@ -15,9 +15,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ciuic_trainer.shared import collectives, ptracers
-from ciuic_trainer.shared.progress import Phase, ProgressWriter
-from ciuic_trainer.shared.rank_env import ATTEMPT, PROGRESS_FILE
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
+
+from .ipc import flight_recorder
+from .system import ptrace
 
 MOST_STEPS = 10**15
 
@@ -56,6 +58,6 @@ def _writer() -> ProgressWriter | None:
     if PROGRESS_FILE not in os.environ:
         return None
     # Who is watched for standing still must be able to say where it stands. A forked rank has said so before.
-    ptracers.allow()
-    collectives.answer(os.environ)
+    ptrace.allow()
+    flight_recorder.answer(os.environ)
     return ProgressWriter(Path(os.environ[PROGRESS_FILE]), int(os.environ[ATTEMPT]), phase=Phase.SCRIPT)

@@ -1,4 +1,4 @@
-{{- /* What the operator calls, and nothing else: tests/contract/test_rbac.py compares it with ciuic_operator.kube. */ -}}
+{{- /* What the operator calls, and nothing else: tests/contract/test_rbac.py compares it with ciuic_operator.kube.client. */ -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

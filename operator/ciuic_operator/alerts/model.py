@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import cached_property
 from itertools import zip_longest
 
-from ciuic_api.alerting import AlertKind
+from ciuic_api.spec.alerts import AlertKind
 
 
 class Severity(enum.StrEnum):

@@ -8,30 +8,17 @@ import enum
 from collections.abc import Callable
 from dataclasses import replace
 
-from ciuic_api.jobstatus import TERMINAL, State
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_operator.core.model import Job, Plan, World
+from ciuic_operator.core.status_limits import fit_to_schema
+from ciuic_operator.planner.lifecycle.directives import directives
+from ciuic_operator.planner.reporting.conditions import with_warnings
 
-from ..model import Job, Plan, World
-from ..status_limits import fit_to_schema
-from . import (
-    accounting,
-    admission,
-    ending,
-    explaining,
-    failing,
-    hanging,
-    logged,
-    losing,
-    parting,
-    pods,
-    progress,
-    rolling_back,
-    saving,
-    spares,
-    starting,
-    suspending,
-)
-from .directives import directives
-from .warnings import with_warnings
+from .checkpoints import flush
+from .lifecycle import completion, startup, suspend, validation
+from .placement import pods, spares
+from .recovery import drain, failure_policy, hang, late_eviction_cause, log_rules, lost_pod, rollback
+from .reporting import progress, recovery_times
 
 Rule = Callable[[World], Plan | None]
 
@@ -53,51 +40,51 @@ class JobPhase(enum.Enum):
 
 # The last rule of each phase always returns a plan.
 RULES: dict[JobPhase, tuple[Rule, ...]] = {
-    JobPhase.DELETING: (ending.deleting,),
-    JobPhase.FINISHED: (ending.finished,),
-    JobPhase.SUSPENDED: (suspending.suspended,),
-    JobPhase.RESUMING: (suspending.resumed,),
+    JobPhase.DELETING: (completion.deleting,),
+    JobPhase.FINISHED: (completion.finished,),
+    JobPhase.SUSPENDED: (suspend.suspended,),
+    JobPhase.RESUMING: (suspend.resumed,),
     JobPhase.PREPARING: (
         # Deadlines do not run while the spec is refused, but they end every wait below.
-        admission.impossible,
-        ending.past_deadline,
+        validation.impossible,
+        completion.past_deadline,
         # Clean up after the last attempt first: this can exclude a node or fail the job.
         pods.surplus_pods,
-        losing.lost,
-        explaining.explained,
+        lost_pod.lost,
+        late_eviction_cause.explained,
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
         pods.old_pods,
         pods.pods_elsewhere,
-        saving.ending_pods,
+        flush.ending_pods,
         pods.avoided_pods,
         # A spare fills an empty slot faster than a new pod.
         spares.takes_over,
         pods.missing_pods,
         # This needs only slot 0, so storage errors are reported while other pods are still pending.
-        starting.first_attempt,
+        startup.first_attempt,
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
         pods.waiting_pods,
-        starting.quiescing,
-        starting.release,
+        startup.quiescing,
+        startup.release,
     ),
     JobPhase.ACTIVE: (
         # These come first because the rules below can wait indefinitely.
-        ending.past_deadline,
+        completion.past_deadline,
         pods.surplus_pods,
         # Once the final checkpoint is committed, a fault must not cause a restart.
-        ending.succeeded,
+        completion.succeeded,
         # Specific causes come before the generic rank failures that they lead to.
-        rolling_back.diverged,
-        losing.lost,
-        logged.hopeless,
-        explaining.explained,
-        failing.failed,
+        rollback.diverged,
+        lost_pod.lost,
+        log_rules.hopeless,
+        late_eviction_cause.explained,
+        failure_policy.failed,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
-        failing.asked,
-        parting.leaving,
+        failure_policy.asked,
+        drain.leaving,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
-        logged.logged,
-        hanging.hanging,
+        log_rules.logged,
+        hang.hanging,
         progress.running,
     ),
 }
@@ -126,10 +113,10 @@ def plan(world: World) -> Plan:
 
     decided = progress.speed_of_now(decided)
     decided = spares.kept(seen, decided)
-    decided = admission.update_admitted_condition(seen, decided)
+    decided = validation.update_admitted_condition(seen, decided)
     # These two detect changes since the persisted status, so they get the original world.
     decided = with_warnings(world, decided)
-    decided = accounting.accounted(world, decided)
+    decided = recovery_times.accounted(world, decided)
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(decided.status, persisted=world.job.status)
     return replace(decided, status=status, directives=directives(seen, status))

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from ciuic_api.jobstatus import LEDGER_KEPT, JobStatus, LedgerEntry
-from ciuic_api.protocol import Tier
 from ciuic_api.reasons import Reason
+from ciuic_api.status.job import LEDGER_KEPT, JobStatus, LedgerEntry
+from ciuic_api.wire.messages import Tier
 
 ROLLBACKS_ALLOWED = 2
 

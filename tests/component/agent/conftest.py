@@ -8,16 +8,15 @@ from typing import Any
 
 import pytest
 
-from api_server import free_ports
-from builders import agent_config
-from ciuic_trainer.agent import store
-from ciuic_trainer.agent.run_store import RunStore
-from waiting import GUARD_SECONDS
-
-from .agents import JOB_UID, RANK_SCRIPT, AgentProcess
-from .gateway import Gateway
-from .hub import Hub
-from .runs import new_run
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage import s3 as store
+from tests.support.builders import agent_config
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess
+from tests.support.processes.api_server import free_ports
+from tests.support.processes.runs import new_run
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import GUARD_SECONDS
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -5,9 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from waiting import eventually
-
-from .conftest import NewAgent
+from tests.component.agent.conftest import NewAgent
+from tests.support.waiting import eventually
 
 ASKED_WHILE_IT_IMPORTS = """
 import os, runpy, signal, sys, types
@@ -16,8 +15,8 @@ class Serving(types.ModuleType):
         if name != "main": raise AttributeError(name)
         os.kill(os.getpid(), signal.SIGTERM)
         return lambda _, asked: print([signal.Signals(one).name for one in asked])
-sys.modules["ciuic_trainer.agent.beginning"] = types.SimpleNamespace(begin=lambda environ: None)
-sys.modules["ciuic_trainer.agent.serving"] = Serving("serving")
+sys.modules["ciuic_trainer.agent.bootstrap"] = types.SimpleNamespace(begin=lambda environ: None)
+sys.modules["ciuic_trainer.agent.main"] = Serving("serving")
 runpy.run_module("ciuic_trainer.agent", run_name="__main__")
 """
 NO_NAMES = """

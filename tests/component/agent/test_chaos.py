@@ -7,19 +7,18 @@ from functools import partial
 
 import pytest
 
-from ciuic_api import agent_config
 from ciuic_api.chaos import Chaos
-from ciuic_api.protocol import Report
-from ciuic_operator import culprit
-from ciuic_trainer.agent import stacks
-from waiting import eventually
-
-from .agents import AgentProcess, go, rank_command
-from .conftest import NewAgent
-from .hub import Hub
-from .test_evidence import evidence, innermost
-from .test_hangs import SCRIPT
-from .test_ranks import exited, quiesced, started
+from ciuic_api.wire import agent_config
+from ciuic_api.wire.messages import Report
+from ciuic_operator.diagnosis import hang_attribution
+from ciuic_trainer.agent.diagnostics import stacks
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_evidence import evidence, innermost
+from tests.component.agent.test_hangs import SCRIPT
+from tests.component.agent.test_ranks import exited, quiesced, started
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import AgentProcess, go, rank_command
+from tests.support.waiting import eventually
 
 ENDS = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
 STANDS = {
@@ -91,7 +90,9 @@ async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent
 
     running = await hub.told(0, "none moves", stand_still)
     found = await evidence(hub, running)
-    verdict = culprit.named(found.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks})
+    verdict = hang_attribution.named(
+        found.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
+    )
     assert verdict is not None and (verdict.rank, verdict.place.rpartition(" ")[2]) == (1, "barrier")
 
 

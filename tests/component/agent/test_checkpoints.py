@@ -9,17 +9,16 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.jobstatus import CheckpointRef, JobStatus, LineageLink
-from ciuic_api.lineage import Attempt, CheckpointId
 from ciuic_api.names import SPARE
-from ciuic_api.protocol import AgentState, Report, RunState, StoreState
-from ciuic_operator.planner.restore import Choice, Verdict, choose
-from waiting import eventually
-
-from .agents import AgentProcess, attempt_link, go, quiet, rank_command
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
+from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
+from ciuic_operator.planner.checkpoints.selection import Choice, Verdict, choose
+from tests.component.agent.conftest import NewAgent
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import AgentProcess, attempt_link, go, quiet, rank_command
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 SLOTS = (0, 1)
 

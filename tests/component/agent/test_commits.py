@@ -4,14 +4,13 @@ import threading
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import Owner
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import Exists, Store, Unreachable
-
-from .agents import attempt_link
-from .gateway import Gateway
-from .runs import FIRST, file, look, new_run, owner, put, save
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Owner
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.s3 import Exists, Store, Unreachable
+from tests.support.processes.agents import attempt_link
+from tests.support.processes.runs import FIRST, file, look, new_run, owner, put, save
+from tests.support.processes.s3_server import Gateway
 
 
 def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: RunStore) -> None:

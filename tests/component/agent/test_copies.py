@@ -8,22 +8,21 @@ from typing import Any
 import msgspec
 import pytest
 
-from builders import agent_config
-from ciuic_api.lineage import Attempt, CheckpointId
-from ciuic_api.protocol import Directive, Listener, Neighbour, Report
-from ciuic_operator.planner.restore import Verdict, tier
-from ciuic_trainer.agent import neighbours_identity
-from ciuic_trainer.agent.launch import Launch
-from ciuic_trainer.agent.neighbours import Neighbours as Listening
-from ciuic_trainer.agent.neighbours_copies import Copies
-from ciuic_trainer.agent.neighbours_reading import read_shard
-from ciuic_trainer.agent.store import Unreachable
-from waiting import eventually
-
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_checkpoints import SLOTS, Job
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Listener, Neighbour, Report
+from ciuic_operator.planner.checkpoints.selection import Verdict, tier
+from ciuic_trainer.agent.peers import tls
+from ciuic_trainer.agent.peers.client import read_shard
+from ciuic_trainer.agent.peers.heartbeat import Neighbours as Listening
+from ciuic_trainer.agent.peers.replicator import Copies
+from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.storage.s3 import Unreachable
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_checkpoints import SLOTS, Job
+from tests.support.builders import agent_config
+from tests.support.fakes.hub import Hub
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 
 @dataclass
@@ -157,7 +156,7 @@ async def neighbours(tmp_path: Path) -> tuple[list[Launch], Copies, Listening]:
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
         copies.hear(directive)
         copies.begin(directive)
-    listening = Listening(neighbours_identity.make(), "127.0.0.1", giver)
+    listening = Listening(tls.make(), "127.0.0.1", giver)
     await listening.start()
     return launches, keeper, listening
 

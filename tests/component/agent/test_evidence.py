@@ -15,21 +15,20 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.protocol import Evidence, Report, Stack
-from ciuic_cli.evidence import printing, slots
-from ciuic_operator.planner.hanging import EVIDENCE_SECONDS
-from ciuic_trainer.agent import stacks
-from ciuic_trainer.agent.evidence import CHILDREN, collect
-from ciuic_trainer.agent.evidence import _cpu_seconds as cpu_seconds
-from ciuic_trainer.agent.local_ranks import Subject
-from ciuic_trainer.agent.witness import KEPT, Witness
-from waiting import eventually
-
-from .agents import go, rank_command
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_ranks import exited, started
+from ciuic_api.wire.messages import Evidence, Report, Stack
+from ciuic_cli.commands.diagnostics import printing, slots
+from ciuic_operator.planner.recovery.hang import EVIDENCE_SECONDS
+from ciuic_trainer.agent.diagnostics import stacks
+from ciuic_trainer.agent.diagnostics.collect import CHILDREN, collect
+from ciuic_trainer.agent.diagnostics.collect import _cpu_seconds as cpu_seconds
+from ciuic_trainer.agent.diagnostics.recorder import KEPT, Witness
+from ciuic_trainer.agent.ranks.group import Subject
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import exited, started
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import go, rank_command
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -131,7 +130,7 @@ def subject(rank: int, pid: int, folder: Path) -> Subject:
 
 def test_many_processes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stacks, "READ_SECONDS", 600.0)
-    monkeypatch.setattr("ciuic_trainer.agent.evidence.CHILDREN_SECONDS", 600.0)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.CHILDREN_SECONDS", 600.0)
     workers = [CHILDREN + 3, *[16] * 7]
     ranks = [
         subprocess.Popen(
@@ -214,10 +213,10 @@ def test_processes_that_hold_up_their_readers_are_told_of_before_the_operator_st
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     time = HeldUp(threads=8)
-    monkeypatch.setattr("ciuic_trainer.agent.evidence.time", time)
-    monkeypatch.setattr("ciuic_trainer.agent.evidence._cpu_seconds", lambda pid: time.monotonic() / 2)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.time", time)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect._cpu_seconds", lambda pid: time.monotonic() / 2)
     monkeypatch.setattr(stacks, "read", time.read)
-    monkeypatch.setattr("ciuic_trainer.agent.evidence.descendants", lambda pid: [1] * CHILDREN)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.descendants", lambda pid: [1] * CHILDREN)
     told, whole = collect([subject(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(told) == 8 and all(rank["children_left_out"] > 0 for rank in whole["ranks"])
     assert time.longest_seconds < EVIDENCE_SECONDS - 1, "the report has a way to go"

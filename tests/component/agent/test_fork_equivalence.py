@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from builders import agent_config
-from ciuic_api.protocol import Directive
-from ciuic_trainer.agent.launch import Launch
-from ciuic_trainer.agent.processes import start_rank
-from waiting import eventually
+from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.processes import start_rank
+from tests.support.builders import agent_config
+from tests.support.waiting import eventually
 
 REPORT = """
 import json, os, pathlib, sys

@@ -7,13 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.protocol import AgentState
-from waiting import eventually
-
-from .agents import name_of, rank_command
-from .conftest import NewAgent
-from .hub import Hub
-from .test_ranks import exited, released, started
+from ciuic_api.wire.messages import AgentState
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import exited, released, started
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import name_of, rank_command
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

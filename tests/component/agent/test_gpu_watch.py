@@ -5,14 +5,13 @@ from pathlib import Path
 
 import pytest
 
-import c_library
-from ciuic_api.protocol import GpuFault, Report
-from waiting import eventually
-
-from .agents import rank_command
-from .conftest import NewAgent
-from .hub import Hub
-from .test_ranks import quiesced, started
+from ciuic_api.wire.messages import GpuFault, Report
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import quiesced, started
+from tests.support import FAKES, c_library
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import rank_command
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -23,7 +22,7 @@ def driver(tmp_path: Path) -> Path:
 
 
 def install_driver(folder: Path) -> None:
-    c_library.build(Path(__file__).with_name("nvml_recording.c"), folder / "libnvidia-ml.so.1")
+    c_library.build(FAKES / "nvml_recording.c", folder / "libnvidia-ml.so.1")
 
 
 def says(driver: Path, *lines: str) -> dict[str, str]:

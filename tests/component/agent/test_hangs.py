@@ -13,22 +13,21 @@ from pathlib import Path
 import msgspec
 import pytest
 
-import c_library
-from ciuic_api.protocol import Report
-from ciuic_operator import culprit
-from ciuic_operator.deadlines import learned
-from ciuic_trainer.shared.progress import Phase
-from recorded_hangs import FOLDER, Hang
-
-from .agents import go
-from .conftest import NewAgent
-from .hub import Hub
-from .test_evidence import evidence
-from .test_ranks import quiesced
+from ciuic_api.wire.messages import Report
+from ciuic_operator.core.phase_timeouts import learned
+from ciuic_operator.diagnosis import hang_attribution
+from ciuic_trainer.ipc.progress import Phase
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_evidence import evidence
+from tests.component.agent.test_ranks import quiesced
+from tests.support import FAKES, WORKLOADS, c_library
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import go
+from tests.support.recorded_hangs import FOLDER, Hang
 
 BEFORE, CULPRIT = 25, 1
 """As in the script, which is not imported: it would bring torch into this process."""
-SCRIPT = Path(__file__).with_name("collective_rank.py")
+SCRIPT = WORKLOADS / "collective_rank.py"
 
 
 @pytest.fixture
@@ -40,7 +39,7 @@ def prefork() -> bool:
 def played_gpus(tmp_path: Path) -> dict[str, str]:
     """The environment in which torch finds some."""
     library = tmp_path / "libcuda.so.1"
-    c_library.build(Path(__file__).with_name("nccl_without_gpu.c"), library)
+    c_library.build(FAKES / "nccl_without_gpu.c", library)
     return {"LD_PRELOAD": str(library), "NCCL_FOLDER": str(tmp_path)}
 
 
@@ -95,7 +94,7 @@ async def test_the_culprit(
     hang = Hang(stacks=found.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks})
     if os.environ.get("GOLDEN") == "write":
         (FOLDER / f"{backend}-{how}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
-    verdict = culprit.named(hang.stacks, hang.places)
+    verdict = hang_attribution.named(hang.stacks, hang.places)
     assert verdict is not None, found
     assert verdict.rank == CULPRIT and verdict.place.endswith(place)
     assert any(stack.collectives for stack in found.stacks), "they have told what they called"

@@ -5,19 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from api_server import free_ports
-from builders import agent_config, trains
-from ciuic_api.protocol import Directive
-from ciuic_trainer.agent import hub_client
-from ciuic_trainer.agent.hub_client import HubClient
-from waiting import eventually
-
-from .hub import Hub
+from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent import operator_client
+from ciuic_trainer.agent.operator_client import HubClient
+from tests.support.builders import agent_config, trains
+from tests.support.fakes.hub import Hub
+from tests.support.processes.api_server import free_ports
+from tests.support.waiting import eventually
 
 
 async def test_who_is_not_answered_says_again_only_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_client, "REPORT_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(hub_client, "UNANSWERED_SECONDS", 3600.0)
+    monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(operator_client, "UNANSWERED_SECONDS", 3600.0)
     hub = Hub(free_ports(1)[0])
     await hub.start()
 

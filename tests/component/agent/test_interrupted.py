@@ -16,23 +16,22 @@ from typing import Any, TypeVar
 
 import pytest
 
-from builders import agent_config
-from ciuic_api.agent_config import StoreConfig
-from ciuic_api.lineage import Attempt, CheckpointId, on_lineage
-from ciuic_api.protocol import Keep
-from ciuic_trainer.agent import uploads
-from ciuic_trainer.agent.orders import Orders
-from ciuic_trainer.agent.records import ShardRecord, checksums, merged
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.run_watch import RunWatch
-from ciuic_trainer.agent.store import Store
-from ciuic_trainer.agent.uploads import Uploads
-from ciuic_trainer.agent.window import Window
-from ciuic_trainer.shared.memory_tier import MemoryTier
-
-from .agents import attempt_link, quiet
-from .gateway import Gateway
-from .runs import owner
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId, on_lineage
+from ciuic_api.wire.messages import Keep
+from ciuic_trainer.agent.checkpoints import uploader
+from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.agent.checkpoints.upload_context import Orders
+from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums, merged
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import Store
+from tests.support.builders import agent_config
+from tests.support.processes.agents import attempt_link, quiet
+from tests.support.processes.runs import owner
+from tests.support.processes.s3_server import Gateway
 
 SLOTS = (0, 1)
 FIRST = attempt_link(1)
@@ -137,7 +136,7 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setattr(uploads, "ORPHANS_AFTER", timedelta(0))
+    monkeypatch.setattr(uploader, "ORPHANS_AFTER", timedelta(0))
     store = Mortal(s3.config())
     run = Pods(store, "template", tmp_path).run()
     assert run.claim(owner(1), "") is None

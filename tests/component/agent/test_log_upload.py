@@ -8,14 +8,13 @@ import pytest
 
 from ciuic_trainer.agent import log_upload
 from ciuic_trainer.agent.log_upload import LogUpload
-from ciuic_trainer.agent.store import Store
-from waiting import eventually, until
-
-from .agents import rank_command
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_ranks import exited, released, started
+from ciuic_trainer.storage.s3 import Store
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import exited, released, started
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import rank_command
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually, until
 
 KEY = "runs/team/tiny/logs/attempt-1/rank-00000.jsonl"
 

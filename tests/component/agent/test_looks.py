@@ -6,17 +6,16 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from ciuic_api.lineage import Attempt
-from ciuic_api.protocol import Directive, StoreState
-from ciuic_trainer.agent import run_watch
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.run_watch import NotOurs, RunWatch
-from ciuic_trainer.agent.store import Store
-from waiting import GUARD_SECONDS
-
-from .agents import JOB_UID, attempt_link
-from .gateway import Gateway
-from .runs import FIRST, config, file, look, new_run, owner, save
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import Directive, StoreState
+from ciuic_trainer.agent.checkpoints import run_scanner
+from ciuic_trainer.agent.checkpoints.run_scanner import NotOurs, RunWatch
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.s3 import Store
+from tests.support.processes.agents import JOB_UID, attempt_link
+from tests.support.processes.runs import FIRST, config, file, look, new_run, owner, save
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import GUARD_SECONDS
 
 
 def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, run: RunStore) -> None:
@@ -141,7 +140,7 @@ def test_a_silent_store_is_told_while_the_look_goes_on(
         return original(self, name, **arguments)
 
     monkeypatch.setattr(Store, "_call", waits)
-    monkeypatch.setattr(run_watch, "ANSWER_SECONDS", 0)
+    monkeypatch.setattr(run_scanner, "ANSWER_SECONDS", 0)
     with ThreadPoolExecutor(1) as thread:
         looking = thread.submit(watch.look, 2)
         asked.wait(GUARD_SECONDS)

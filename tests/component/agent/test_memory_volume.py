@@ -12,11 +12,10 @@ from typing import Any
 import psutil
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent import memory
-from ciuic_trainer.shared.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, NotHeld
-
-from .volumes import small_volume
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.checkpoints import pod_tier
+from ciuic_trainer.checkpointing.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, NotHeld
+from tests.support.processes.volumes import small_volume
 
 SHARD_BYTES = 1024**2
 PAGE_BYTES = 4096
@@ -87,10 +86,10 @@ def test_killed_at_every_point_of_a_copy(volume: Path) -> None:
         if writer.exitcode == 0:
             break
         assert writer.exitcode == -signal.SIGKILL
-        held = memory.held({0: mine})
-        assert held[0].step == newer and memory.verified({0: mine}) == held, f"killed at point {point}"
+        held = pod_tier.held({0: mine})
+        assert held[0].step == newer and pod_tier.verified({0: mine}) == held, f"killed at point {point}"
     assert point == 2 * (3 + CHUNKS + 2), "each chunk is a write, with three before them and two after them"
-    assert [found.step for found in memory.verified({0: mine})] == [torn, newer]
+    assert [found.step for found in pod_tier.verified({0: mine})] == [torn, newer]
 
 
 def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:

@@ -3,11 +3,10 @@
 import os
 import signal
 
-from ciuic_api.protocol import Listener, Neighbour, Report
-
-from .agents import AgentProcess, quiet
-from .conftest import NewAgent
-from .hub import Hub
+from ciuic_api.wire.messages import Listener, Neighbour, Report
+from tests.component.agent.conftest import NewAgent
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import AgentProcess, quiet
 
 
 async def meet(hub: Hub, *agents: AgentProcess) -> list[Listener]:

@@ -10,19 +10,19 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import STOPPED_EXIT_CODE, AgentState, Report
-from ciuic_trainer.shared.shard_format import parse
-from waiting import eventually
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, Report
+from ciuic_trainer.checkpointing.shard_format import parse
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import quiesced
+from tests.support import ROOT, WORKLOADS
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import AgentProcess, attempt_link, go
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
-from .agents import AgentProcess, attempt_link, go
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_ranks import quiesced
-
-EXAMPLES = Path(__file__).parents[3] / "deploy/examples"
-WITH_PACKAGES = Path(__file__).with_name("with_packages.py")
+EXAMPLES = ROOT / "deploy/examples"
+WITH_PACKAGES = WORKLOADS / "with_packages.py"
 PLAIN = """
 import os, time
 import torch

@@ -11,20 +11,19 @@ from tempfile import TemporaryDirectory
 import pytest
 from botocore.stub import Stubber
 
-from ciuic_trainer.agent import store
-from ciuic_trainer.agent.preload import Preload
-from ciuic_trainer.agent.records import Damaged
-from ciuic_trainer.agent.shard_cache import NoRoom, ShardCache
-from ciuic_trainer.shared import data_files
-from ciuic_trainer.shared.data_files import DataFile
-from waiting import until
-
-from .agents import rank_command
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_ranks import exited, released
-from .volumes import small_volume
+from ciuic_trainer.agent.data.cache import NoRoom, ShardCache
+from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.ipc import data_requests
+from ciuic_trainer.ipc.data_requests import DataFile
+from ciuic_trainer.storage import s3 as store
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import exited, released
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import rank_command
+from tests.support.processes.s3_server import Gateway
+from tests.support.processes.volumes import small_volume
+from tests.support.waiting import until
 
 SIZE_BYTES = 64 * 1024
 SHARDS = [bytes([number]) * SIZE_BYTES for number in range(6)]
@@ -59,7 +58,7 @@ class Pod:
         self.preload.follow(self.folder)
 
     def ask(self, *numbers: int, asker: str = "0") -> None:
-        data_files.ask(self.folder, asker, [shard(number) for number in numbers])
+        data_requests.ask(self.folder, asker, [shard(number) for number in numbers])
 
     def has(self, *numbers: int) -> bool:
         return all((self.folder / str(number)).exists() for number in numbers)
@@ -67,8 +66,8 @@ class Pod:
     def read(self, number: int) -> bytes:
         return (self.folder / str(number)).read_bytes()
 
-    def problem(self, number: int) -> data_files.Problem | None:
-        return data_files.problem(self.folder, str(number))
+    def problem(self, number: int) -> data_requests.Problem | None:
+        return data_requests.problem(self.folder, str(number))
 
 
 def test_they_come_and_stay_on_the_disk(
@@ -244,6 +243,6 @@ def test_a_file_that_need_not_be_there(source: Path, s3: Gateway, tmp_path: Path
     with Stubber(pod.preload._store("models")._client) as answers:
         answers.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
-        data_files.ask(pod.folder, "0", [index])
+        data_requests.ask(pod.folder, "0", [index])
         until(lambda: (pod.folder / "index").exists())
     assert (pod.folder / "index").read_bytes() == b""

@@ -12,14 +12,13 @@ from typing import Any
 
 import pytest
 
-from api_server import free_ports
-from ciuic_api.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.protocol import STOPPED_EXIT_CODE, AgentState, LogPattern, Report
-from waiting import eventually
-
-from .agents import RANK_SCRIPT, AgentProcess, go, quiet, rank_command
-from .conftest import NewAgent
-from .hub import Hub
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, LogPattern, Report
+from tests.component.agent.conftest import NewAgent
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import RANK_SCRIPT, AgentProcess, go, quiet, rank_command
+from tests.support.processes.api_server import free_ports
+from tests.support.waiting import eventually
 
 PRINTS_WHEN_ASKED = """
 import pathlib, sys, time

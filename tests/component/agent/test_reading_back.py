@@ -4,15 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent.records import BLOCK_BYTES, Damaged
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import PART_BYTES, Missing, Store
-from ciuic_trainer.shared.shard_format import parse
-from shards import GATE_UP, SHAPES, shard
-
-from .gateway import Gateway
-from .runs import FIRST, WORLD, alter, content, file, new_run, put, put_data, read, save
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, Damaged
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.storage.s3 import PART_BYTES, Missing, Store
+from tests.support.processes.runs import FIRST, WORLD, alter, content, file, new_run, put, put_data, read, save
+from tests.support.processes.s3_server import Gateway
+from tests.support.shards import GATE_UP, SHAPES, shard
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, PART_BYTES, 2 * PART_BYTES + 17])

@@ -2,21 +2,20 @@
 
 import sys
 
-from ciuic_api.agent_config import REDACT_ENV_PREFIX
-from ciuic_api.protocol import LogPattern
-from ciuic_trainer.agent.failure import LINE_CHARACTERS
-from ciuic_trainer.agent.log_watch import QUOTED_CHARACTERS
-from waiting import eventually
-
-from .agents import go
-from .conftest import NewAgent
-from .hub import Hub
-from .test_ranks import quiesced
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX
+from ciuic_api.wire.messages import LogPattern
+from ciuic_trainer.agent.ranks.exit_cause import LINE_CHARACTERS
+from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import quiesced
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import go
+from tests.support.waiting import eventually
 
 # The padding puts the token across the positions at which quoted lines are truncated.
 SCRIPT = f"""
 import os, pathlib, sys
-from ciuic_trainer.shared import messages
+from ciuic_trainer.ipc import messages
 assert not any(name.startswith("{REDACT_ENV_PREFIX}") for name in os.environ)
 token = os.environ["TOKEN"]
 socket = pathlib.Path(os.environ["CIUIC_SCRATCH_PATH"], "messages.sock")

@@ -7,16 +7,15 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import Keep
-from ciuic_trainer.agent.records import best_of
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import Store
-from ciuic_trainer.shared.shard_format import ShardIdentity, layout
-
-from .agents import attempt_link
-from .gateway import Gateway
-from .runs import FIRST, PREFIX, WORLD, file, look, new_run, put, put_data, save
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Keep
+from ciuic_trainer.checkpointing.manifest import best_of
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.shard_format import ShardIdentity, layout
+from ciuic_trainer.storage.s3 import Store
+from tests.support.processes.agents import attempt_link
+from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, look, new_run, put, put_data, save
+from tests.support.processes.s3_server import Gateway
 
 DAY_SECONDS = 86400
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import NewAgent
-from .hub import Hub
-from .volumes import small_volume
+from tests.component.agent.conftest import NewAgent
+from tests.support.fakes.hub import Hub
+from tests.support.processes.volumes import small_volume
 
 SIZE_BYTES = 8 * 2**20
 

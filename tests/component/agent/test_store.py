@@ -16,19 +16,18 @@ from botocore.httpsession import URLLib3Session
 from urllib3 import HTTPResponse
 from urllib3.exceptions import SSLError
 
-from ciuic_api.agent_config import STORE_KEYS_ENV, StoreConfig
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import Directive, StoreState
-from ciuic_trainer.agent import store
-from ciuic_trainer.agent.records import ShardRecord, checksums
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.run_watch import RunWatch
-from ciuic_trainer.agent.store import PART_BYTES, READ_SECONDS, Refused, Store, Unreachable
-from ciuic_trainer.agent.window import Window
-
-from .agents import attempt_link
-from .gateway import Gateway
-from .runs import PREFIX, WORLD, config, content, put
+from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Directive, StoreState
+from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage import s3 as store
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import PART_BYTES, READ_SECONDS, Refused, Store, Unreachable
+from tests.support.processes.agents import attempt_link
+from tests.support.processes.runs import PREFIX, WORLD, config, content, put
+from tests.support.processes.s3_server import Gateway
 
 NOWHERE = "https://s3.example.com"
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_operator.planner.restore import Verdict
-from overloaded_s3 import overloaded
-from waiting import eventually
-
-from .conftest import NewAgent
-from .gateway import Gateway
-from .hub import Hub
-from .test_checkpoints import Job
+from ciuic_operator.planner.checkpoints.selection import Verdict
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_checkpoints import Job
+from tests.support.fakes.hub import Hub
+from tests.support.fakes.overloaded_s3 import overloaded
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 
 @contextmanager

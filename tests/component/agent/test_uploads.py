@@ -11,13 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.protocol import Keep
-from ciuic_trainer.agent import uploads
-from ciuic_trainer.agent.orders import Orders
-from ciuic_trainer.agent.records import ShardRecord, checksums
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import (
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.messages import Keep
+from ciuic_trainer.agent.checkpoints import uploader
+from ciuic_trainer.agent.checkpoints.upload_context import Orders
+from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import (
     PART_ATTEMPTS,
     PART_BYTES,
     PART_PAUSE_SECONDS,
@@ -26,14 +29,10 @@ from ciuic_trainer.agent.store import (
     Unreachable,
     pause_seconds,
 )
-from ciuic_trainer.agent.uploads import Uploads
-from ciuic_trainer.agent.window import Window
-from ciuic_trainer.shared.memory_tier import MemoryTier
-from waiting import eventually
-
-from .agents import attempt_link
-from .gateway import Gateway
-from .runs import save
+from tests.support.processes.agents import attempt_link
+from tests.support.processes.runs import save
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 WORLD = 2
 CHECKPOINT = CheckpointId(20, 1)
@@ -89,17 +88,17 @@ async def test_the_pauses_between_tries_grow(
     pauses: list[float] = []
 
     def wait(_: Uploads, seconds: float) -> None:
-        if seconds != uploads.IDLE_SECONDS:  # there is nothing to do before it is told of the copy
+        if seconds != uploader.IDLE_SECONDS:  # there is nothing to do before it is told of the copy
             pauses.append(seconds)
         time.sleep(0.01)
 
     monkeypatch.setattr(Uploads, "_wait", wait)
-    monkeypatch.setattr("ciuic_trainer.agent.store.PART_PAUSE_SECONDS", (0.0, 0.0))  # within each of these tries
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_PAUSE_SECONDS", (0.0, 0.0))  # within each of these tries
     s3.stop()
     slot_0(run, filled(tmp_path))
     tries = await eventually("9 tries", lambda: pauses[8:] and pauses[:9])
     s3.start()
-    longest = uploads.BACKOFF_SECONDS[1]
+    longest = uploader.BACKOFF_SECONDS[1]
     assert tries[0] <= 1.0 and longest / 2 <= tries[-1] <= longest
     assert all(one <= other for one, other in itertools.pairwise(tries[:4]))
 
@@ -127,14 +126,14 @@ async def test_an_outage_does_not_count_as_waiting(
     s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The last checkpoint of a job would be given up for it."""
-    monkeypatch.setattr(uploads, "BACKOFF_SECONDS", (0.05, 0.1))
+    monkeypatch.setattr(uploader, "BACKOFF_SECONDS", (0.05, 0.1))
     looks = looks_of(run, monkeypatch)
     tier, now = filled(tmp_path), [0.0]
     mine = slot_0(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
     await eventually("the outage", lambda: "uploads fail" in " ".join(caplog.messages))
-    now[0] = 2 * uploads.GIVE_UP_SECONDS
+    now[0] = 2 * uploader.GIVE_UP_SECONDS
     assert mine.state().failing_seconds == now[0]
     s3.start()
     await eventually("uploads work", lambda: mine.state().failing_seconds == 0.0)
@@ -148,7 +147,7 @@ async def test_an_outage_does_not_count_as_waiting(
 async def test_shards_that_never_come_are_given_up(
     s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(uploads, "GIVE_UP_SECONDS", 0.5)
+    monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.5)
     mine = slot_0(run, filled(tmp_path))
     await eventually("that it is given up", mine.done)
     assert "never came" in " ".join(caplog.messages) and mine.state().committed is None
@@ -158,7 +157,7 @@ async def test_where_uploads_are_slow_other_shards_are_waited_for(
     run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else no checkpoint at all would be committed while one pod has the slowest way to the store."""
-    monkeypatch.setattr(uploads, "GIVE_UP_SECONDS", 0.0)
+    monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.0)
     put, now = run.put_shard, [0.0]
 
     def slowly(record: ShardRecord, body: Window) -> None:

@@ -6,11 +6,10 @@ from pathlib import Path
 
 import pytest
 
-import api_server
-import operator_process
-from api_server import ApiServer
-from live_job import LiveJob
-from operator_process import OperatorProcess
+from tests.support.processes import api_server, operator_process
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

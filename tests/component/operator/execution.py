@@ -8,19 +8,19 @@ from typing import Any
 
 import msgspec
 
-from ciuic_api.jobstatus import JobStatus
-from ciuic_api.protocol import Directive
 from ciuic_api.reasons import Reason
-from ciuic_operator.errors import AlreadyExists, Conflict, NotFound
-from ciuic_operator.events import Events
-from ciuic_operator.execute import Execute
-from ciuic_operator.jobs import Jobs
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.model import Action, Job, Plan, World
-from ciuic_operator.objects import PodRecord, pod_record
-from ciuic_operator.obstacles import Obstacles
-from ciuic_operator.watches import Store
-from component_bodies import job_body, pod_body
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import Directive
+from ciuic_operator.controller.creation_errors import Obstacles
+from ciuic_operator.controller.execute import Execute
+from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.core.errors import AlreadyExists, Conflict, NotFound
+from ciuic_operator.core.model import Action, Job, Plan, World
+from ciuic_operator.kube.events import Events
+from ciuic_operator.kube.informer import Store
+from ciuic_operator.kube.objects import PodRecord, pod_record
+from ciuic_operator.telemetry.metrics import Metrics
+from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 DIRECTIVE = Directive(attempt=1, run=True, slot=0)

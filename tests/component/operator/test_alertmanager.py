@@ -9,17 +9,17 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+
+from ciuic_operator.alerts.model import Alert
+from ciuic_operator.alerts.sender import Courier
+from ciuic_operator.core.receivers import Receiver, ReceiverType
+from ciuic_operator.telemetry.metrics import Metrics
 from localcluster import packages
 from localcluster.layout import Layout
-
-from api_server import free_ports
-from chat_server import ChatServer, chat_server_aside
-from ciuic_operator.alerts.delivery import Courier
-from ciuic_operator.alerts.model import Alert
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.receivers import Receiver, ReceiverType
-from unit.operator.alert_samples import COMPLETE, FAILED, RESTARTING
-from waiting import eventually, until
+from tests.support.fakes.chat_server import ChatServer, chat_server_aside
+from tests.support.processes.api_server import free_ports
+from tests.support.waiting import eventually, until
+from tests.unit.operator.alerts.samples import COMPLETE, FAILED, RESTARTING
 
 pytestmark = pytest.mark.component
 

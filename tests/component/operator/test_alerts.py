@@ -15,19 +15,19 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-import builders
-from chat_server import ChatServer, Reply, chat_server, chat_server_aside
-from ciuic_api.alerting import AlertRoute
-from ciuic_api.jobstatus import JobStatus, RestartCounts, State
-from ciuic_operator.alerts import delivery, policy
-from ciuic_operator.alerts.delivery import Courier
-from ciuic_operator.alerts.desk import Desk
-from ciuic_operator.alerts.formats.wire import Answer, Outgoing
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.model import Job
-from ciuic_operator.receivers import Receiver, ReceiverType
-from unit.operator.alert_samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
-from waiting import eventually
+from ciuic_api.spec.alerts import AlertRoute
+from ciuic_api.status.job import JobStatus, RestartCounts, State
+from ciuic_operator.alerts import queue, sender
+from ciuic_operator.alerts.dispatcher import Desk
+from ciuic_operator.alerts.formats.http import Answer, Outgoing
+from ciuic_operator.alerts.sender import Courier
+from ciuic_operator.core.model import Job
+from ciuic_operator.core.receivers import Receiver, ReceiverType
+from ciuic_operator.telemetry.metrics import Metrics
+from tests.support import builders
+from tests.support.fakes.chat_server import ChatServer, Reply, chat_server, chat_server_aside
+from tests.support.waiting import eventually
+from tests.unit.operator.alerts.samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
 
 KEY = "0a1b2c3d-4e5f-6a7b"
 SIGNING = "SECabcdef0123"
@@ -35,8 +35,8 @@ SIGNING = "SECabcdef0123"
 
 @pytest.fixture(autouse=True)
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policy, "WINDOW_SECONDS", 0.05)
-    monkeypatch.setattr(policy, "BACKOFF_SECONDS", (0.05, 0.2))
+    monkeypatch.setattr(queue, "WINDOW_SECONDS", 0.05)
+    monkeypatch.setattr(queue, "BACKOFF_SECONDS", (0.05, 0.2))
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def counted(metrics: Metrics, outcome: str) -> float:
 async def test_whatever_a_server_answers_the_alert_arrives_in_the_end(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delivery, "ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(sender, "ANSWER_SECONDS", 2.0)
     answers = (
         Reply(status=500, body="oops"),
         Reply(status=429, headers={"Retry-After": "0"}),
@@ -111,7 +111,7 @@ async def test_an_answer_that_comes_in_pieces_is_heard_out(folder: Path) -> None
 async def test_an_answer_without_an_end_is_judged_by_what_has_come(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delivery, "ANSWER_SECONDS", 0.5)
+    monkeypatch.setattr(sender, "ANSWER_SECONDS", 0.5)
     metrics = Metrics()
     async with chat_server(Reply(in_pieces=True, without_end=True)) as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
@@ -127,7 +127,7 @@ async def test_what_makes_room_for_newer_ones_is_counted(folder: Path) -> None:
     metrics = Metrics()
     async with chat_server() as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
-        for number in range(policy.KEPT + 7):
+        for number in range(queue.KEPT + 7):
             one.put(replace(RESTARTING, attempt=number))
         async with delivering(one):
             await eventually("the rest is sent", lambda: counted(metrics, "dropped") == 7)
@@ -204,7 +204,7 @@ async def test_no_secret_is_ever_logged(folder: Path, caplog: pytest.LogCaptureF
     caplog.set_level(logging.DEBUG)
     answers = (
         Reply(status=500, body=f"no robot {KEY} signed by {SIGNING}"),
-        Reply(status=500, body=f"{'x' * (delivery.QUOTED - len(KEY) // 2 - 10)} {KEY}"),
+        Reply(status=500, body=f"{'x' * (sender.QUOTED - len(KEY) // 2 - 10)} {KEY}"),
         Reply(status=302, headers={"Location": f"http://127.0.0.1:1/{KEY}"}),
         Reply(body=f'{{"errcode":45009,"errmsg":"{KEY}"}}'),
     )
@@ -239,7 +239,7 @@ async def test_nor_what_the_client_itself_says_of_a_url(
     async def post(_: aiohttp.ClientSession, outgoing: Outgoing) -> Answer:
         raise aiohttp.InvalidURL(outgoing.url)
 
-    monkeypatch.setattr(delivery, "_post", post)
+    monkeypatch.setattr(sender, "_post", post)
     one = courier(folder, ReceiverType.SLACK, "https://chat.example")
     async with aiohttp.ClientSession() as session:
         one.put(RESTARTING)
@@ -294,7 +294,7 @@ async def test_a_mistake_of_ours_costs_one_message(
             assert "KeyError" in caplog.text
             one.put(RECOVERED)
             await eventually("the next arrives", lambda: counted(metrics, "sent") == 1)
-            monkeypatch.setattr("ciuic_operator.alerts.desk.raised", lambda *_: (1 / 0 for _ in "x"))
+            monkeypatch.setattr("ciuic_operator.alerts.dispatcher.raised", lambda *_: (1 / 0 for _ in "x"))
             desk.show(routed(["oncall"], JobStatus()))
             desk.show(routed(["oncall"], failing(1)))
             assert "alerts are not told" in caplog.text
@@ -356,7 +356,7 @@ class TestDesk:
     async def test_a_wait_that_is_over_is_not_told(
         self, folder: Path, after: str | None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(policy, "PATIENCE_SECONDS", 0.0)
+        monkeypatch.setattr(queue, "PATIENCE_SECONDS", 0.0)
         waiting = JobStatus(state=State.PENDING, reason=WAITING.reason)
         async with chat_server() as server:
             desk = Desk([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
@@ -384,7 +384,7 @@ class TestDesk:
         assert chat.got == []
 
     async def test_at_the_end_nobody_is_waited_for(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(delivery, "ANSWER_SECONDS", 3600.0)
+        monkeypatch.setattr(sender, "ANSWER_SECONDS", 3600.0)
         async with chat_server(Reply(hangs=True)) as server:
             desk = Desk([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
             desk.show(routed(["oncall"], JobStatus(restarts=RestartCounts())))

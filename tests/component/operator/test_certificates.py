@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from ciuic_operator.certificates import Pair, make_authority, make_server, obtain_authority, server_context
-from ciuic_operator.errors import AlreadyExists, OperatorError
-from ciuic_operator.kube import Kube
+from ciuic_operator.agent_server.certificates import Pair, make_authority, make_server, obtain_authority, server_context
+from ciuic_operator.core.errors import AlreadyExists, OperatorError
+from ciuic_operator.kube.client import Kube
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 

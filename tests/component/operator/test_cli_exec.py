@@ -6,10 +6,10 @@ import pytest
 from aiohttp import web
 from kubernetes import client
 
-from api_server import free_ports
-from ciuic_cli.cluster import AT_ONCE, Cluster
-from component_bodies import job_body
-from waiting import GUARD_SECONDS
+from ciuic_cli.client.kube import AT_ONCE, Cluster
+from tests.support.kube_objects import job_body
+from tests.support.processes.api_server import free_ports
+from tests.support.waiting import GUARD_SECONDS
 
 
 async def run_in_pod(request: web.Request) -> web.WebSocketResponse:
@@ -28,7 +28,7 @@ async def list_pods(_: web.Request) -> web.Response:
 
 async def test_each_pod_gives_its_own_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("CALL_SECONDS", "ALL_SECONDS"):
-        monkeypatch.setattr(f"ciuic_cli.cluster.{limit}", GUARD_SECONDS)
+        monkeypatch.setattr(f"ciuic_cli.client.kube.{limit}", GUARD_SECONDS)
     app, port = web.Application(), free_ports(1)[0]
     app.router.add_get("/api/v1/namespaces/x/pods/{pod}/exec", run_in_pod)
     app.router.add_get("/api/v1/namespaces/x/pods", list_pods)

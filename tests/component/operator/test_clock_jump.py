@@ -3,12 +3,12 @@
 from datetime import UTC, datetime
 from pathlib import Path
 
-import c_library
-from api_server import ApiServer
-from ciuic_operator.settings import LEASE_NAME, LEASE_NAMESPACE
-from live_job import LiveJob
-from operator_process import OperatorProcess
-from waiting import eventually
+from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
+from tests.support import FAKES, c_library
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.waiting import eventually
 
 HOUR = 3600
 
@@ -23,7 +23,7 @@ async def test_an_hour_forward_and_back_restarts_nothing(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:
     library, off = tmp_path / "clock_off.so", tmp_path / "off"
-    c_library.build(Path(__file__).with_name("clock_off.c"), library)
+    c_library.build(FAKES / "clock_offset.c", library)
     c_library.answers(off, "0")
     await operator.start(LD_PRELOAD=str(library), CLOCK_OFF=str(off))
     await job.runs(runPolicy={"activeDeadlineSeconds": HOUR // 2})

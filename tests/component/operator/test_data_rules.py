@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from api_server import ApiServer
+from tests.support.processes.api_server import ApiServer
 
 Json = dict[str, Any]
 WEB, CODE = {"path": "s3://tokens/web", "weight": 3}, {"path": "/tokens/code", "weight": 1}

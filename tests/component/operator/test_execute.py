@@ -7,18 +7,27 @@ from typing import Any
 import msgspec
 import pytest
 
-from ciuic_api.jobstatus import JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.names import SPARE
-from ciuic_api.protocol import AgentState, Report
 from ciuic_api.reasons import Reason
-from ciuic_operator import events, planner
-from ciuic_operator.errors import AlreadyExists, Conflict, Forbidden, Invalid, KubeError, Late, NotFound, Unavailable
-from ciuic_operator.execute import CREATED_AT_ONCE, CREATING_SECONDS, PROGRESS_SECONDS, TRANSITION_SECONDS
-from ciuic_operator.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Plan
-from ciuic_operator.objects import PodRecord, pod_record
-from component_bodies import job_body, pod_body
-
-from .execution import Cluster, plan
+from ciuic_api.status.job import JobStatus, RestartCounts, SlowRank, State
+from ciuic_api.wire.messages import AgentState, Report
+from ciuic_operator import planner
+from ciuic_operator.controller.execute import CREATED_AT_ONCE, CREATING_SECONDS, PROGRESS_SECONDS, TRANSITION_SECONDS
+from ciuic_operator.core.errors import (
+    AlreadyExists,
+    Conflict,
+    Forbidden,
+    Invalid,
+    KubeError,
+    Late,
+    NotFound,
+    Unavailable,
+)
+from ciuic_operator.core.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Plan
+from ciuic_operator.kube import events
+from ciuic_operator.kube.objects import PodRecord, pod_record
+from tests.component.operator.execution import Cluster, plan
+from tests.support.kube_objects import job_body, pod_body
 
 
 async def test_persist_comes_first() -> None:

@@ -8,8 +8,7 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE, token_audience
-from ciuic_operator.errors import Unavailable
-from ciuic_operator.gate import (
+from ciuic_operator.agent_server.auth import (
     FAILURE_BURST,
     JOB_SYNC_SECONDS,
     MAX_CONCURRENT_REVIEWS,
@@ -18,10 +17,11 @@ from ciuic_operator.gate import (
     Gate,
     Refused,
 )
-from ciuic_operator.model import Job
-from ciuic_operator.objects import PodRecord, pod_record
-from ciuic_operator.parse import parse
-from component_bodies import job_body, pod_body, pod_token
+from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.core.errors import Unavailable
+from ciuic_operator.core.model import Job
+from ciuic_operator.kube.objects import PodRecord, pod_record
+from tests.support.kube_objects import job_body, pod_body, pod_token
 
 CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token=pod_token("uid-tiny-0-0"), remote="10.0.0.1")
 FORGED = pod_token("uid-tiny-0-0", signature="forged")

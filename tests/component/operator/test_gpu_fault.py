@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from api_server import ApiServer
 from ciuic_api.names import ANNOTATION_AVOID
-from live_job import LiveJob
-from operator_process import OperatorProcess
-from waiting import eventually
-
-from ..agent.test_gpu_watch import install_driver, says
-from .pods import Pods
+from tests.component.agent.test_gpu_watch import install_driver, says
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.waiting import eventually
 
 NODES = {"tiny-0-0": "well", "tiny-1-1": "broken"}
 FREE = "free"

@@ -10,14 +10,14 @@ from datetime import UTC, datetime
 import aiohttp
 import pytest
 
-from ciuic_api import protocol
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.phases import Phase
-from ciuic_api.protocol import AgentState, Directive, LogSeen, Metrics, RankState, Report
-from ciuic_operator import certificates, hub
-from ciuic_operator.gate import Claim, Peer, Refused
-from ciuic_operator.hub import CLOSE_GARBAGE, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, Hub
-from waiting import eventually
+from ciuic_api.wire import messages
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AgentState, Directive, LogSeen, Metrics, RankState, Report
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.agent_server import certificates, server
+from ciuic_operator.agent_server.auth import Claim, Peer, Refused
+from ciuic_operator.agent_server.server import CLOSE_GARBAGE, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, Hub
+from tests.support.waiting import eventually
 
 JOB = "job-uid"
 PEER = Peer(pod_uid="pod-0", pod_name="tiny-0-0", namespace="team", job="tiny", job_uid=JOB, slot=0, incarnation=0)
@@ -53,11 +53,11 @@ class Harness:
     async def connect(self, token: str = "t0", **kwargs: object) -> aiohttp.ClientWebSocketResponse:
         headers = {
             "Authorization": f"Bearer {token}",
-            protocol.HEADER_NAMESPACE: "team",
-            protocol.HEADER_JOB: "tiny",
-            protocol.HEADER_JOB_UID: JOB,
+            messages.HEADER_NAMESPACE: "team",
+            messages.HEADER_JOB: "tiny",
+            messages.HEADER_JOB_UID: JOB,
         }
-        url = f"https://127.0.0.1:{self.port}{protocol.PATH}"
+        url = f"https://127.0.0.1:{self.port}{messages.PATH}"
         return await self.session.ws_connect(url, headers=headers, max_msg_size=0)
 
     def trust(self, pem: bytes) -> ssl.SSLContext:
@@ -88,7 +88,7 @@ async def harness() -> AsyncIterator[Harness]:
 async def directive(socket: aiohttp.ClientWebSocketResponse) -> Directive:
     message = await socket.receive(timeout=10)
     assert message.type is aiohttp.WSMsgType.BINARY, message
-    return protocol.decode_directive(message.data)
+    return messages.decode_directive(message.data)
 
 
 async def closing(socket: aiohttp.ClientWebSocketResponse) -> tuple[int | None, str]:
@@ -105,9 +105,9 @@ def refusals(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_a_report_is_kept_and_answered(harness: Harness) -> None:
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     assert await directive(socket) == Directive(attempt=1, run=False, slot=0)
-    await socket.send_bytes(protocol.encode(replace_report(sequence=2)))
+    await socket.send_bytes(messages.encode(replace_report(sequence=2)))
     assert (await directive(socket)).attempt == 1, "each report is answered, so that the agent knows it is confirmed"
     agent = harness.hub.agents(JOB)["pod-0"]
     assert agent.connected and agent.report.sequence == 2 and agent.heard_seconds_ago < 5
@@ -118,7 +118,7 @@ async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(ha
     other = Directive(attempt=1, run=True, slot=1)
     harness.hub.publish(JOB, {"pod-0": first})
     socket, later = await harness.connect("t0"), await harness.connect("t1")
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     assert await directive(socket) == first
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0), "pod-1": other})
     assert await directive(later) == other
@@ -130,7 +130,7 @@ async def test_without_the_lease_no_directive_leaves(harness: Harness) -> None:
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     harness.holds_lease = False
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     await eventually("the report is kept", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.holds_lease = True
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=2, run=False, slot=0)})
@@ -141,9 +141,9 @@ async def test_a_pod_that_the_plan_does_not_name_gets_no_directive(harness: Harn
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
     harness.hub.publish(JOB, {"pod-1": Directive(attempt=1, run=True, slot=1)})
     left_out, named = await harness.connect("t0"), await harness.connect("t1")
-    await left_out.send_bytes(protocol.encode(REPORT))
+    await left_out.send_bytes(messages.encode(REPORT))
     await eventually("the first report is kept", lambda: "pod-0" in harness.hub.agents(JOB))
-    await named.send_bytes(protocol.encode(replace_report(incarnation=1)))
+    await named.send_bytes(messages.encode(replace_report(incarnation=1)))
     assert (await directive(named)).slot == 1
     with pytest.raises(TimeoutError):
         await left_out.receive(timeout=0.2)
@@ -155,11 +155,11 @@ async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
 
     async def wakes(report: Report) -> int:
         before = len(harness.changes)
-        await socket.send_bytes(protocol.encode(report))
+        await socket.send_bytes(messages.encode(report))
         await eventually("taken", lambda: harness.hub.agents(JOB)["pod-0"].report.sequence == report.sequence)
         return len(harness.changes) - before
 
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     await eventually("the first report wakes", lambda: len(harness.changes) == 2)
     running = replace_report(sequence=2, state=AgentState.RUNNING, ranks=(RankState(rank=0, phase=Phase.INIT),))
     assert await wakes(running) == 1
@@ -184,12 +184,12 @@ async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
 async def test_an_old_or_repeated_report_changes_nothing(harness: Harness) -> None:
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=3, run=True, slot=0)})
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(replace_report(sequence=9, attempt=3)))
+    await socket.send_bytes(messages.encode(replace_report(sequence=9, attempt=3)))
     await directive(socket)
-    await socket.send_bytes(protocol.encode(replace_report(sequence=8, attempt=2)))
+    await socket.send_bytes(messages.encode(replace_report(sequence=8, attempt=2)))
     await directive(socket)
     assert harness.hub.agents(JOB)["pod-0"].report.attempt == 3
-    await socket.send_bytes(protocol.encode(replace_report(boot="b2", sequence=1, attempt=0)))
+    await socket.send_bytes(messages.encode(replace_report(boot="b2", sequence=1, attempt=0)))
     await directive(socket)
     assert harness.hub.agents(JOB)["pod-0"].report.boot == "b2", "a restarted agent counts from the beginning"
 
@@ -199,7 +199,7 @@ async def test_the_newest_connection_of_a_pod_wins(harness: Harness) -> None:
     new = await harness.connect()
     assert (await closing(old))[0] == CLOSE_REPLACED_CONNECTION
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
-    await new.send_bytes(protocol.encode(REPORT))
+    await new.send_bytes(messages.encode(REPORT))
     assert (await directive(new)).run
     assert harness.hub.connected == 1 and harness.hub.agents(JOB)["pod-0"].connected
 
@@ -222,7 +222,7 @@ async def test_garbage_is_refused_and_the_hub_stays_up(
 async def test_an_oversize_message_is_refused(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         socket = await harness.connect()
-        await socket.send_bytes(b" " * (protocol.MAX_REPORT_BYTES + 1))
+        await socket.send_bytes(b" " * (messages.MAX_REPORT_BYTES + 1))
         assert (await closing(socket))[0] == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
     await eventually("counted", lambda: harness.refusals == ["oversize"] * 2)
     assert len(refusals(caplog)) == 1
@@ -232,8 +232,8 @@ async def test_an_oversize_message_is_refused(harness: Harness, caplog: pytest.L
 
 async def test_the_largest_report_is_taken(harness: Harness) -> None:
     socket = await harness.connect()
-    text = protocol.encode(REPORT)
-    await socket.send_bytes(text + b" " * (protocol.MAX_REPORT_BYTES - 1024 - len(text)))
+    text = messages.encode(REPORT)
+    await socket.send_bytes(text + b" " * (messages.MAX_REPORT_BYTES - 1024 - len(text)))
     await eventually("taken", lambda: "pod-0" in harness.hub.agents(JOB))
 
 
@@ -250,11 +250,11 @@ async def test_a_pod_that_is_replaced_meanwhile_is_not_listened_to(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     await eventually("heard", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.replaced.add("pod-0")
     for sequence in (2, 3, 4):
-        await socket.send_bytes(protocol.encode(replace_report(sequence=sequence, attempt=7)))
+        await socket.send_bytes(messages.encode(replace_report(sequence=sequence, attempt=7)))
         code, words = await closing(socket)
         assert code == CLOSE_REFUSED and "was replaced" in words
         socket = await harness.connect()
@@ -265,14 +265,14 @@ async def test_a_pod_that_is_replaced_meanwhile_is_not_listened_to(
 
 async def test_a_report_in_the_name_of_another_incarnation_is_refused(harness: Harness) -> None:
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(replace_report(incarnation=4)))
+    await socket.send_bytes(messages.encode(replace_report(incarnation=4)))
     assert (await closing(socket))[0] == CLOSE_REFUSED
     assert harness.refusals == ["wrong-incarnation"] and not harness.hub.agents(JOB)
 
 
 async def test_a_pod_that_is_gone_is_forgotten(harness: Harness) -> None:
     socket = await harness.connect()
-    await socket.send_bytes(protocol.encode(REPORT))
+    await socket.send_bytes(messages.encode(REPORT))
     await eventually("heard", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.hub.forget_pod(JOB, "pod-0")
     assert (await closing(socket))[0] == CLOSE_REFUSED
@@ -280,7 +280,7 @@ async def test_a_pod_that_is_gone_is_forgotten(harness: Harness) -> None:
 
 
 async def test_a_plain_request_is_answered(harness: Harness) -> None:
-    url = f"https://127.0.0.1:{harness.port}{protocol.PATH}"
+    url = f"https://127.0.0.1:{harness.port}{messages.PATH}"
     async with harness.session.get(url, headers={"Authorization": "Bearer t0"}) as response:
         assert response.status == 400
     async with harness.session.get(url) as response:
@@ -301,7 +301,7 @@ async def test_another_authority_is_not_trusted(harness: Harness) -> None:
     connector = aiohttp.TCPConnector(ssl=harness.trust(stranger.certificate_pem))
     async with aiohttp.ClientSession(connector=connector) as session:
         with pytest.raises(aiohttp.ClientConnectorCertificateError):
-            await session.get(f"https://127.0.0.1:{harness.port}{protocol.PATH}")
+            await session.get(f"https://127.0.0.1:{harness.port}{messages.PATH}")
 
 
 async def test_a_stop_tells_the_agents(harness: Harness) -> None:
@@ -316,7 +316,7 @@ async def serves(harness: Harness) -> None:
     """The hub answers a good agent."""
     harness.hub.publish(JOB, {"pod-1": Directive(attempt=5, run=True, slot=1)})
     socket = await harness.connect("t1")
-    await socket.send_bytes(protocol.encode(replace_report(incarnation=1)))
+    await socket.send_bytes(messages.encode(replace_report(incarnation=1)))
     assert (await directive(socket)).attempt == 5
     await socket.close()
 
@@ -334,14 +334,14 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"evidence": protocol.Evidence(attempt=1)},
-        {"gpu_faults": (protocol.GpuFault(gpu=0, xid=79),)},
-        {"rollback": protocol.Rollback(why="The loss diverged.")},
+        {"evidence": messages.Evidence(attempt=1)},
+        {"gpu_faults": (messages.GpuFault(gpu=0, xid=79),)},
+        {"rollback": messages.Rollback(why="The loss diverged.")},
         {"ending": True},
     ],
 )
 def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:
-    assert hub.relevant(replace_report(**change)) != hub.relevant(REPORT)
+    assert server.relevant(replace_report(**change)) != server.relevant(REPORT)
 
 
 @pytest.mark.parametrize("data", [b'{"boot":"\xff"}', b'{"unknown":' + b"[" * 100_000], ids=["encoding", "nesting"])
@@ -353,13 +353,13 @@ async def test_undecodable_report_closes_only_its_connection(harness: Harness, d
 
 
 async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub, "NAMESPACE_BUDGET_BYTES", 15_000)
+    monkeypatch.setattr(server, "NAMESPACE_BUDGET_BYTES", 15_000)
     harness.peers |= {uid: replace(PEER, pod_uid=uid, namespace="hostile") for uid in ("a", "b")}
     harness.hub.publish(JOB, dict.fromkeys(("a", "b", "pod-0"), Directive(attempt=1, run=False, slot=0)))
 
     async def is_accepted(token: str, sequence: int = 1) -> bool:
         async with await harness.connect(token) as socket:
-            await socket.send_bytes(protocol.encode(replace_report(boot="x" * 10_000, sequence=sequence)))
+            await socket.send_bytes(messages.encode(replace_report(boot="x" * 10_000, sequence=sequence)))
             return (await socket.receive()).type is aiohttp.WSMsgType.BINARY
 
     assert await is_accepted("a") and await is_accepted("a", sequence=2)
@@ -370,10 +370,10 @@ async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypa
 
 
 async def test_report_flood_slows_only_its_connection(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub, "REPORTS_PER_SECOND", 0.001)
-    monkeypatch.setattr(hub, "CLOSE_SECONDS", 0.1)
+    monkeypatch.setattr(server, "REPORTS_PER_SECOND", 0.001)
+    monkeypatch.setattr(server, "CLOSE_SECONDS", 0.1)
     socket = await harness.connect()
     for sequence in range(1, 10):
-        await socket.send_bytes(protocol.encode(replace_report(sequence=sequence)))
+        await socket.send_bytes(messages.encode(replace_report(sequence=sequence)))
     await serves(harness)
     assert harness.hub.agents(JOB)["pod-0"].report.sequence == 1

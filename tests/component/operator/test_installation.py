@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-import api_server
-from api_server import ESTABLISHED, ApiServer, free_ports
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-from ciuic_operator.kube import LABEL_WEBHOOK_NAME
-from operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
-from waiting import until
+from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME
+from tests.support import ROOT
+from tests.support.processes import api_server
+from tests.support.processes.api_server import ESTABLISHED, ApiServer, free_ports
+from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
+from tests.support.waiting import until
 
-ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "deploy/examples"
 LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
 WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"

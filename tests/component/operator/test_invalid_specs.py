@@ -3,8 +3,8 @@
 import json
 from pathlib import Path
 
-from live_job import LiveJob
-from operator_process import OperatorProcess
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
 
 
 async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(

@@ -8,13 +8,13 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator.errors import NotFound
-from ciuic_operator.jobs import Jobs
-from ciuic_operator.kube import JobKey
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.parse import parse
-from ciuic_operator.sweep import EVERY_SECONDS, Sweep
-from component_bodies import job_body
+from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.controller.resync import EVERY_SECONDS, Sweep
+from ciuic_operator.core.errors import NotFound
+from ciuic_operator.kube.client import JobKey
+from ciuic_operator.telemetry.metrics import Metrics
+from tests.support.kube_objects import job_body
 
 
 class Clock:
@@ -141,7 +141,7 @@ async def test_a_sweep_that_never_succeeds_grows_old() -> None:
 
 
 def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciuic_operator.jobs.parse", Mock(side_effect=OverflowError("too large")))
+    monkeypatch.setattr("ciuic_operator.controller.job_cache.parse", Mock(side_effect=OverflowError("too large")))
     jobs = Jobs()
     assert jobs.streamed(job_body("u", 5, status={"attempt": 3}))
     (parsed,) = jobs.all()

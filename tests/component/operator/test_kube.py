@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from ciuic_operator import kube
-from ciuic_operator.errors import LeaseLost
-from ciuic_operator.kube import NODES, PODS, RULES, Kube
-from ciuic_operator.transport import CALL_SECONDS, Query
+from ciuic_operator.core.errors import LeaseLost
+from ciuic_operator.kube import client
+from ciuic_operator.kube.client import NODES, PODS, RULES, Kube
+from ciuic_operator.kube.transport import CALL_SECONDS, Query
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}
 ANSWER = POD | {"metadata": POD["metadata"] | {"continue": ""}, "items": None, "status": {"authenticated": False}}
@@ -179,4 +179,4 @@ async def test_a_review_counts_only_for_its_audience() -> None:
 
 
 def test_selectors() -> None:
-    assert kube._selector(PODS) == [("labelSelector", "ciuic.io/job")] and kube._selector(NODES) == []
+    assert client._selector(PODS) == [("labelSelector", "ciuic.io/job")] and client._selector(NODES) == []

@@ -10,13 +10,13 @@ from typing import Any
 import aiohttp
 import pytest
 
-from api_server import ApiServer, free_ports
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_operator import label_webhook
-from ciuic_operator.certificates import make_authority, make_server, server_context
-from ciuic_operator.kube import LABEL_WEBHOOK_NAME, Kube
-from ciuic_operator.transport import Transport
-from waiting import eventually
+from ciuic_operator.agent_server.certificates import make_authority, make_server, server_context
+from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME, Kube
+from ciuic_operator.kube.transport import Transport
+from tests.support.processes.api_server import ApiServer, free_ports
+from tests.support.waiting import eventually
 
 PATH = "s3://bucket/run"
 METADATA = {"labels": {LABEL: PATH}}

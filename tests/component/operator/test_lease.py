@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from ciuic_operator.errors import AlreadyExists, Conflict, Forbidden, LeaseLost, LeaseRefused, Unavailable
-from ciuic_operator.lease import Lease
-from waiting import eventually
+from ciuic_operator.core.errors import AlreadyExists, Conflict, Forbidden, LeaseLost, LeaseRefused, Unavailable
+from ciuic_operator.kube.leader_election import Lease
+from tests.support.waiting import eventually
 
 SECONDS = 0.5
 

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from ciuic_trainer.train.tokenize import Options, tokenize
-from live_job import LiveJob
-from operator_process import OperatorProcess
-from waiting import eventually
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from tests.support import WORKLOADS
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
-from ..agent.gateway import Gateway
-from .pods import Pods
-
-RANK = Path(__file__).with_name("uneven_rank.py")
+RANK = WORKLOADS / "uneven_rank.py"
 
 
 @pytest.mark.parametrize(

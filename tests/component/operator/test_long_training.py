@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 
-from api_server import ApiServer
-from ciuic_trainer.train.tokenize import Options, tokenize
-from live_job import LiveJob
-from operator_process import OperatorProcess
-from overloaded_s3 import overloaded
-from waiting import eventually
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from tests.support import ROOT, WORKLOADS
+from tests.support.fakes.overloaded_s3 import overloaded
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
-from ..agent.gateway import Gateway
-from .pods import Pods
-
-RANK = Path(__file__).with_name("poisoned_rank.py")
+RANK = WORKLOADS / "poisoned_rank.py"
 STEPS = 2000
 SEEDS = (1, 2, 3, 4, 5)
 POISONED_SAMPLE = 77
@@ -41,7 +41,7 @@ class Run:
         self._job = job
         own = {
             "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": os.pathsep.join((str(Path(__file__).parents[2]), os.environ["PYTHONPATH"])),
+            "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"])),
         }
         self.pods = Pods(job, folder, self.s3.environment() | own | environment, RANK)
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}

@@ -8,16 +8,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic_trainer.shared.memory_tier import MemoryTier
-from ciuic_trainer.train.log import JSON_LOG_DIR
-from ciuic_trainer.train.tokenize import Options, tokenize
-from live_job import LiveJob
-from operator_process import OperatorProcess
-from waiting import eventually
-
-from ..agent.gateway import Gateway
-from .pods import Pods
-from .test_long_training import RANK, kept_alive, newest
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
+from tests.component.operator.test_long_training import RANK, kept_alive, newest
+from tests.support import ROOT
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import eventually
 
 
 async def test_its_neighbours_copy_is_newer_than_all_in_s3(
@@ -30,7 +30,7 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
     s3.start()
     own = {
         "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": os.pathsep.join((str(Path(__file__).parents[2]), os.environ["PYTHONPATH"])),
+        "PYTHONPATH": os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"])),
         JSON_LOG_DIR: str(tmp_path / "logs"),
     }
     pods = Pods(job, tmp_path, s3.environment() | own, RANK)

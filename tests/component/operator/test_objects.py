@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE
-from ciuic_operator.objects import node_record, pod_record
+from ciuic_operator.kube.objects import node_record, pod_record
 
 
 def pod(**parts: Any) -> bytes:

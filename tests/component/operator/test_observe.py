@@ -8,18 +8,18 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT
-from ciuic_api.protocol import AgentState, GpuFault, Owner, Report, RunState, StoreState
-from ciuic_operator.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.jobs import Jobs
-from ciuic_operator.kube import JobKey, PodEvent
-from ciuic_operator.model import Agent, Fleet, Node
-from ciuic_operator.objects import POD_INDEXES, NodeRecord, PodRecord, pod_record
-from ciuic_operator.observe import HELD_UP_SECONDS, OWNER_SECONDS, WARNING_SECONDS, Observation, Observe
-from ciuic_operator.obstacles import Obstacles
-from ciuic_operator.receivers import Receiver, ReceiverType
-from ciuic_operator.status import timestamp
-from ciuic_operator.watches import Store
-from component_bodies import job_body, pod_body
+from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
+from ciuic_operator.controller.creation_errors import Obstacles
+from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.controller.observe import HELD_UP_SECONDS, OWNER_SECONDS, WARNING_SECONDS, Observation, Observe
+from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
+from ciuic_operator.core.model import Agent, Fleet, Node
+from ciuic_operator.core.receivers import Receiver, ReceiverType
+from ciuic_operator.core.status import timestamp
+from ciuic_operator.kube.client import JobKey, PodEvent
+from ciuic_operator.kube.informer import Store
+from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, pod_record
+from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.job import JobSpec
 from ciuic_api.reasons import Reason
-from ciuic_operator.log_rules import followed
-from ciuic_operator.parse import PLACEHOLDER, parse
+from ciuic_api.spec.job import JobSpec
+from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
+from ciuic_operator.diagnosis.log_rules import followed
 
 BODY: dict[str, Any] = {
     "apiVersion": "ciuic.io/v1alpha1",

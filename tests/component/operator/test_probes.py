@@ -7,10 +7,10 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
-import builders
-from ciuic_api.jobstatus import JobStatus, State
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.probes import SILENT_SECONDS, Probes, progress
+from ciuic_api.status.job import JobStatus, State
+from ciuic_operator.telemetry.metrics import Metrics
+from ciuic_operator.telemetry.probes import SILENT_SECONDS, Probes, progress
+from tests.support import builders
 
 
 @pytest.fixture

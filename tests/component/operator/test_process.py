@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-import crashing_operator
-from api_server import ApiServer
-from chat_server import Reply, chat_server
 from ciuic_api.names import token_audience
-from ciuic_api.protocol import AgentState
-from live_job import LiveJob
-from operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
-from waiting import eventually
+from ciuic_api.wire.messages import AgentState
+from tests.support.fakes.chat_server import Reply, chat_server
+from tests.support.processes import crashing_operator
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
+from tests.support.waiting import eventually
 
 
 async def test_from_apply_to_training_and_over_a_lost_rank(operator: OperatorProcess, job: LiveJob) -> None:

@@ -10,17 +10,18 @@ from typing import Any, cast
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator import probes, reconcile
-from ciuic_operator.errors import Conflict, LeaseLost, NotFound, Unavailable
-from ciuic_operator.events import Events
-from ciuic_operator.execute import Execute
-from ciuic_operator.jobs import Jobs
-from ciuic_operator.metrics import Metrics
-from ciuic_operator.model import Plan, World
-from ciuic_operator.observe import Observation, Observe
-from ciuic_operator.reconcile import Reconciler
-from component_bodies import job_body
-from waiting import eventually
+from ciuic_operator.controller import reconcile
+from ciuic_operator.controller.execute import Execute
+from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.controller.observe import Observation, Observe
+from ciuic_operator.controller.reconcile import Reconciler
+from ciuic_operator.core.errors import Conflict, LeaseLost, NotFound, Unavailable
+from ciuic_operator.core.model import Plan, World
+from ciuic_operator.kube.events import Events
+from ciuic_operator.telemetry import probes
+from ciuic_operator.telemetry.metrics import Metrics
+from tests.support.kube_objects import job_body
+from tests.support.waiting import eventually
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from api_server import ApiServer
-from ciuic_api.deepspeed_config import REFUSED
-from ciuic_api.training import Training
-from deepspeed_blocks import FP8_BLOCK, FP16_BLOCK
+from ciuic_api.training.deepspeed_config import REFUSED
+from ciuic_api.training.spec import Training
+from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
+from tests.support.processes.api_server import ApiServer
 
 REFUSED_OBJECTS = REFUSED.keys() - {"train_batch_size", "communication_data_type"}
 Json = dict[str, Any]

@@ -9,7 +9,7 @@ from aiohttp import web
 from kubernetes.aio.client.api_client import ApiClient
 from kubernetes.aio.client.configuration import Configuration
 
-from ciuic_operator.errors import (
+from ciuic_operator.core.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,
@@ -21,8 +21,8 @@ from ciuic_operator.errors import (
     Silent,
     Unavailable,
 )
-from ciuic_operator.transport import AT_ONCE, Transport
-from waiting import eventually
+from ciuic_operator.kube.transport import AT_ONCE, Transport
+from tests.support.waiting import eventually
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -83,7 +83,7 @@ async def test_a_proxy_for_chats_is_not_asked_for_the_api_server(
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:9")
     monkeypatch.delenv("NO_PROXY", raising=False)
     monkeypatch.delenv("no_proxy", raising=False)
-    monkeypatch.setattr("ciuic_operator.transport.kubernetes_config.load_incluster_config", as_in_a_pod)
+    monkeypatch.setattr("ciuic_operator.kube.transport.kubernetes_config.load_incluster_config", as_in_a_pod)
     transport = await Transport.connect(None)
     assert await transport.call("GET", "/x") == b"well"
     await transport.close()

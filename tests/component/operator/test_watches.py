@@ -10,11 +10,11 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from ciuic_operator.errors import Gone, Silent, Unavailable
-from ciuic_operator.kube import ListMeta, Page
-from ciuic_operator.objects import PodRecord, pod_record
-from ciuic_operator.watches import Store, Watch
-from waiting import eventually
+from ciuic_operator.core.errors import Gone, Silent, Unavailable
+from ciuic_operator.kube.client import ListMeta, Page
+from ciuic_operator.kube.informer import Store, Watch
+from ciuic_operator.kube.objects import PodRecord, pod_record
+from tests.support.waiting import eventually
 
 Change = tuple[str | None, str | None]
 

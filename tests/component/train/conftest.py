@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent import store
-from ciuic_trainer.train.tokenize import Options, tokenize
-from waiting import GUARD_SECONDS
-
-from ..agent.gateway import Gateway
-from .ranks import fork_server
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.storage import s3 as store
+from tests.support.processes.ranks import fork_server
+from tests.support.processes.s3_server import Gateway
+from tests.support.waiting import GUARD_SECONDS
 
 
 @pytest.fixture(scope="session")

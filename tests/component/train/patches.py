@@ -17,9 +17,9 @@ def with_fp16(*then: Any) -> None:
 
 def with_fp8(*then: Any) -> None:
     """A CPU is taken for a device that has it, and no layer for too small."""
-    device: Any = importlib.import_module("ciuic_trainer.train.device")
+    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.has_fp8 = property(lambda _: True)
-    layers: Any = importlib.import_module("ciuic_trainer.train.linear_precision")
+    layers: Any = importlib.import_module("ciuic_trainer.train.model.linear_precision")
     layers.SMALL_INPUT = layers.SMALL_OUTPUT = 0
     for patch in then:
         patch()
@@ -27,7 +27,7 @@ def with_fp8(*then: Any) -> None:
 
 def after_build(look: Any) -> None:
     """`look(engine)`, as soon as there is one."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -90,7 +90,7 @@ def compare_with_pretrained(folder: Path) -> None:
 
 def print_bytes_read() -> None:
     """READ: of files with weights to begin with, by this rank."""
-    files: Any = importlib.import_module("ciuic_trainer.train.weight_files")
+    files: Any = importlib.import_module("ciuic_trainer.train.model.weight_files")
     sizes: list[int] = []
 
     def counted(read: Any) -> Any:

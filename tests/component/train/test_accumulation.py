@@ -11,11 +11,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-
-from .patches import with_fp16
-from .ranks import job
-from .test_training import training
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import with_fp16
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
@@ -30,11 +29,11 @@ def compare_with_one_process() -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
-    from ciuic_trainer.train.data import batch
-    from ciuic_trainer.train.documents import separate
-    from ciuic_trainer.train.expert_balance import imbalance
-    from ciuic_trainer.train.model import build_model, routers, token_losses
-    from ciuic_trainer.train.order import SampleOrder
+    from ciuic_trainer.train.data.dataset import batch
+    from ciuic_trainer.train.data.sampler import SampleOrder
+    from ciuic_trainer.train.model.build import build_model, routers, token_losses
+    from ciuic_trainer.train.model.document_mask import separate
+    from ciuic_trainer.train.model.moe_balance import imbalance
     from ciuic_trainer.train.step import Judge, Stepper, StepResult
 
     original = Stepper.make
@@ -130,7 +129,7 @@ LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: SHORT
 
 def read_loads(first_step: int) -> None:
     """Instead of asking Prometheus. Rank 1 has nobody to ask."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     steps = itertools.count(first_step)
 
     class Played:

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from .injections import DRIFTING_BUFFER, at_steps
-from .ranks import call, job
-from .test_training import training
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import call, job
+from tests.support.workloads.injections import DRIFTING_BUFFER, at_steps
 
 pytestmark = pytest.mark.component
 
 
 def sentences(*cases: dict[str, list[int]]) -> list[str | None]:
-    from ciuic_trainer.train.agreement import disagreement
+    from ciuic_trainer.train.checkpoints.consistency import disagreement
 
     return [disagreement(case) for case in cases]
 
@@ -69,7 +69,7 @@ def test_every_world_size_starts_with_the_same_model_and_samples(
 def settings_after() -> dict[str, Any]:
     import torch
 
-    from ciuic_trainer.train.device import DETERMINISTIC_ENV, make_deterministic
+    from ciuic_trainer.train.base.device import DETERMINISTIC_ENV, make_deterministic
 
     os.environ["NCCL_ALGO"] = "Tree"
     make_deterministic()

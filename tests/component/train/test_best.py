@@ -5,15 +5,15 @@ from multiprocessing.context import ForkServerContext
 
 import pytest
 
-from .ranks import call
+from tests.support.processes.ranks import call
 
 pytestmark = pytest.mark.component
 
 
 def noted() -> list[int | None]:
-    from ciuic_api.lineage import CheckpointId
-    from ciuic_trainer.train.checkpoint import note_best
-    from ciuic_trainer.train.state import TrainState
+    from ciuic_api.wire.lineage import CheckpointId
+    from ciuic_trainer.train.checkpoints.manager import note_best
+    from ciuic_trainer.train.checkpoints.state import TrainState
 
     train = TrainState()
     found = []

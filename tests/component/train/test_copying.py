@@ -14,12 +14,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.shared.memory_tier import HEADER_BYTES, MemoryTier
-from ciuic_trainer.shared.messages import Sender
-from ciuic_trainer.shared.shard_format import parse
-
-from .ranks import PATIENCE_SECONDS, alone, call
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.memory_tier import HEADER_BYTES, MemoryTier
+from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.ipc.messages import Sender
+from tests.support.processes.ranks import PATIENCE_SECONDS, alone, call
 
 pytestmark = pytest.mark.component
 
@@ -33,8 +32,8 @@ class Rank:
         import torch
         import torch.distributed
 
-        from ciuic_trainer.train.copying import Copying
-        from ciuic_trainer.train.state import Snapshot
+        from ciuic_trainer.train.checkpoints.async_writer import Copying
+        from ciuic_trainer.train.checkpoints.state import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
         env = alone(folder)

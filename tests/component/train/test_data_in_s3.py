@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.preload import Preload
-from ciuic_trainer.agent.shard_cache import ShardCache
-from ciuic_trainer.train.data import Split, read_manifest
-from ciuic_trainer.train.tokenize import Options, tokenize
-
-from ..agent.gateway import Gateway
-from .ranks import job
-from .test_training import training
+from ciuic_trainer.agent.data.cache import ShardCache
+from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.train.data.dataset import Split, read_manifest
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import job
+from tests.support.processes.s3_server import Gateway
 
 pytestmark = pytest.mark.component
 

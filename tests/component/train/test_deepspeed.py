@@ -12,15 +12,14 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.memory_estimate import estimate
-from ciuic_api.training import Training
-from deepspeed_blocks import FP8_BLOCK, FP16_BLOCK
-
-from .injections import POISONED_PARAMETER, at_steps, print_clipped_norms
-from .patches import with_fp8, with_fp16
-from .ranks import Attempt, call, job
-from .test_training import training
+from ciuic_api.training.memory_estimate import estimate
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import with_fp8, with_fp16
+from tests.component.train.test_training import training
+from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
+from tests.support.processes.ranks import Attempt, call, job
+from tests.support.workloads.injections import POISONED_PARAMETER, at_steps, print_clipped_norms
 
 pytestmark = pytest.mark.component
 
@@ -36,7 +35,7 @@ LITTLE: dict[str, Any] = {
 
 def print_engine() -> None:
     """ENGINE with what DeepSpeed made of its configuration."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -165,8 +164,8 @@ def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
-    from ciuic_trainer.train.device import Device
-    from ciuic_trainer.train.engine import settings
+    from ciuic_trainer.train.base.device import Device
+    from ciuic_trainer.train.engine_builder import settings
 
     fields = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}).resolved()
     handed = settings(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
@@ -197,7 +196,7 @@ def scales_after_a_change() -> list[float]:
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
 
-    from ciuic_trainer.train.deepspeed_adapter import get_scaler_state, set_scaler_state
+    from ciuic_trainer.train.engine.adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         found = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}

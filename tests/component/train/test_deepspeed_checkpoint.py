@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import torch
 
-from ciuic_trainer.deepspeed_checkpoint import DeepSpeedCheckpoint
-from ciuic_trainer.export.errors import ExportError
+from ciuic_trainer.commands.deepspeed_reader import DeepSpeedCheckpoint
+from ciuic_trainer.commands.errors import ExportError
 
 pytestmark = pytest.mark.component
 

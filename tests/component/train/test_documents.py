@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.architecture import Model, Routing
-
-from .ranks import call, job
-from .test_deepspeed import LITTLE
-from .test_training import training
+from ciuic_api.training.model import Model, Routing
+from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import call, job
 
 pytestmark = pytest.mark.component
 
@@ -25,8 +24,8 @@ def losses(routing: Routing, separated: bool) -> list[list[float]]:
     import torch
     from torch.nn.functional import cross_entropy
 
-    from ciuic_trainer.train.documents import separate
-    from ciuic_trainer.train.model import build_model, transformers_config
+    from ciuic_trainer.train.model.build import build_model, transformers_config
+    from ciuic_trainer.train.model.document_mask import separate
 
     torch.manual_seed(1)
     model = build_model(transformers_config(Model(routing=routing), 64))
@@ -58,7 +57,7 @@ def test_without_boundaries_they_would(context: ForkServerContext) -> None:
 def places() -> list[list[int]]:
     import torch
 
-    from ciuic_trainer.train.documents import positions
+    from ciuic_trainer.train.model.document_mask import positions
 
     return positions(torch.tensor([[4, 4, END, 4, END, END, 4, 4], [END, 4, 4, 4, 4, 4, 4, END]]), END).tolist()
 

@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.train.data import Split
-from ciuic_trainer.train.tokenize import Options, tokenize
-
-from ..agent.gateway import Gateway
-from .ranks import call, job
-from .test_deepspeed import LITTLE
-from .test_training import shard_bytes, training
-from .test_world_size import Run
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.train.data.dataset import Split
+from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_training import shard_bytes, training
+from tests.component.train.test_world_size import Run
+from tests.support.processes.ranks import call, job
+from tests.support.processes.s3_server import Gateway
 
 pytestmark = pytest.mark.component
 
@@ -24,7 +23,7 @@ def generator(epoch: int, rank: int) -> bytes:
     """torch's, as it stands at the beginning of the epoch."""
     import torch
 
-    from ciuic_trainer.train.device import Device, seed_everything
+    from ciuic_trainer.train.base.device import Device, seed_everything
 
     seed_everything(Device(torch.device("cpu"), torch.cpu, "gloo"), SEED, epoch, rank)
     return bytes(torch.get_rng_state().numpy())

@@ -10,10 +10,10 @@ import torch
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2TopkRouter
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkRouter
 
-from ciuic_api.architecture import Model, Routing
-from ciuic_api.training import Training
-from ciuic_trainer.train.expert_balance import ExpertBalance, imbalance
-from ciuic_trainer.train.model import build_model, routers, token_losses, transformers_config
+from ciuic_api.training.model import Model, Routing
+from ciuic_api.training.spec import Training
+from ciuic_trainer.train.model.build import build_model, routers, token_losses, transformers_config
+from ciuic_trainer.train.model.moe_balance import ExpertBalance, imbalance
 
 pytestmark = pytest.mark.component
 

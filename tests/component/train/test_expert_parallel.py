@@ -6,13 +6,12 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.training import Training
-
-from .patches import print_experts_held
-from .ranks import Attempt, job
-from .test_deepspeed import LITTLE, MIDDLE, STEPS
-from .test_training import training
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import print_experts_held
+from tests.component.train.test_deepspeed import LITTLE, MIDDLE, STEPS
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import Attempt, job
 
 pytestmark = pytest.mark.component
 

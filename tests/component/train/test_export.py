@@ -8,17 +8,17 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from ciuic_api.architecture import Model
-from ciuic_api.contract import contract
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.training import Training
-from ciuic_trainer.agent.records import Manifest
-from ciuic_trainer.export.__main__ import read_model
-from ciuic_trainer.export.assemble import Tensor, Weights, _as_on_the_hub
-from ciuic_trainer.export.folder import INDEX, has_single_experts, write_config, write_weights
-from ciuic_trainer.shared.shard_format import parse
-from ciuic_trainer.train.model import transformers_config
-from shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, shard, whole
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.model import Model
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.manifest import Manifest
+from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.commands.consolidate import Tensor, Weights, _as_on_the_hub
+from ciuic_trainer.commands.export import read_model
+from ciuic_trainer.commands.hf_writer import INDEX, has_single_experts, write_config, write_weights
+from ciuic_trainer.train.model.build import transformers_config
+from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, shard, whole
 
 pytestmark = pytest.mark.component
 

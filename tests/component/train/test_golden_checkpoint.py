@@ -9,16 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.contract import contract
-from ciuic_trainer.agent import memory
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import Store
-from golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
-
-from ..agent.gateway import Gateway
-from .injections import print_places
-from .ranks import call, job
-from .test_training import bring
+from ciuic_api.training.compatibility import contract
+from ciuic_trainer.agent.checkpoints import pod_tier
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.s3 import Store
+from tests.component.train.test_training import bring
+from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
+from tests.support.processes.ranks import call, job
+from tests.support.processes.s3_server import Gateway
+from tests.support.workloads.injections import print_places
 
 pytestmark = pytest.mark.component
 
@@ -41,7 +40,7 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
 ) -> None:
     with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
         run = RunStore(store, PREFIX, world_size=world_size, contract=contract(running.training))
-        memory.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
+        pod_tier.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
         attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_places, {}))
         assert attempt.wait() == (0,) * world_size, attempt.outputs()
     assert attempt.records("start")[0]["step"] == CHECKPOINT.step
@@ -60,7 +59,7 @@ def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_p
 
 
 def run_export(environment: dict[str, str], arguments: list[str]) -> None:
-    from ciuic_trainer.export.__main__ import main
+    from ciuic_trainer.commands.export import main
 
     os.environ.update(environment)
     main(arguments)

@@ -4,9 +4,8 @@ from multiprocessing.context import ForkServerContext
 
 import pytest
 
-from ciuic_api.training import Training
-
-from .ranks import call
+from ciuic_api.training.spec import Training
+from tests.support.processes.ranks import call
 
 pytestmark = pytest.mark.component
 
@@ -15,7 +14,7 @@ def decays() -> dict[str, float]:
     """By parameter, of a layer with a norm."""
     import torch
 
-    from ciuic_trainer.train.groups import parameter_groups
+    from ciuic_trainer.train.optim.param_groups import parameter_groups
 
     model = torch.nn.ModuleDict({"linear": torch.nn.Linear(4, 4), "norm": torch.nn.LayerNorm(4)})
     for parameter in model.parameters():
@@ -33,7 +32,7 @@ def warmups() -> dict[str, float]:
     """By parameter, of a model of three layers."""
     import torch
 
-    from ciuic_trainer.train.groups import parameter_groups
+    from ciuic_trainer.train.optim.param_groups import parameter_groups
 
     names = ("embedding.weight", "layers.0.norm", "layers.1.norm", "layers.2.norm", "head.weight")
     model = torch.nn.Module()
@@ -59,7 +58,7 @@ def test_layers_warm_up_for_longer_the_later_they_are(context: ForkServerContext
 
 
 def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
-    from ciuic_trainer.train.groups import layers_of
+    from ciuic_trainer.train.optim.param_groups import layers_of
 
     paths = [
         "transformer.wte.weight",

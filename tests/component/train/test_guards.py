@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId, Skip
-from ciuic_api.protocol import Rollback
-from ciuic_trainer.shared import messages
-from ciuic_trainer.shared.progress import ProgressReader
-from ciuic_trainer.train.data import Split, TokenSplit
-from ciuic_trainer.train.mixture import Mixture
-from ciuic_trainer.train.order import sample_order
-from ciuic_trainer.train.shards import LocalFiles
-from ciuic_trainer.train.tokenize import Options, tokenize
-
-from .injections import (
+from ciuic_api.wire.lineage import CheckpointId, Skip
+from ciuic_api.wire.messages import Rollback
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.ipc import messages
+from ciuic_trainer.ipc.progress import ProgressReader
+from ciuic_trainer.train.data.dataset import Split, TokenSplit
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sources import LocalFiles
+from tests.support.processes.ranks import Attempt, Job, job
+from tests.support.workloads.injections import (
     POISONED_MODULE,
     POISONED_PARAMETER,
     at_steps,
@@ -32,7 +32,6 @@ from .injections import (
     print_clipped_norms,
     print_places,
 )
-from .ranks import Attempt, Job, job
 
 pytestmark = pytest.mark.component
 

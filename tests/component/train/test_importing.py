@@ -9,16 +9,15 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.contract import contract
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent import memory
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import Store
-from ciuic_trainer.shared.shard_format import parse
-
-from ..agent.gateway import Gateway
-from .ranks import call, job
-from .test_training import training
+from ciuic_api.training.compatibility import contract
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.checkpoints import pod_tier
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.storage.s3 import Store
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import call, job
+from tests.support.processes.s3_server import Gateway
 
 pytestmark = pytest.mark.component
 
@@ -29,7 +28,7 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 def save_with_deepspeed(folder: Path) -> None:
     """Beside each checkpoint of the trainer. In the rank's process."""
-    from ciuic_trainer.train.checkpoint import Checkpoints
+    from ciuic_trainer.train.checkpoints.manager import Checkpoints
 
     original = Checkpoints.save
 
@@ -46,7 +45,7 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
 
-    from ciuic_trainer.train.checkpoint import Checkpoints
+    from ciuic_trainer.train.checkpoints.manager import Checkpoints
 
     def train(self: Checkpoints, *_: object, **__: object) -> None:
         ours = self._engine.wrapped.module
@@ -81,7 +80,7 @@ def differing(folder: Path, shards: list[bytes]) -> list[str]:
     """Parameters that the shards have otherwise than `whole.pt`. In a process that has torch."""
     import torch
 
-    from ciuic_trainer.shared.partitions import places
+    from ciuic_trainer.checkpointing.layout import places
 
     whole = torch.load(folder / "whole.pt")
     ranks = [parse(memoryview(shard)) for shard in shards]
@@ -99,7 +98,7 @@ def differing(folder: Path, shards: list[bytes]) -> list[str]:
 def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str | None:
     """What it ends with, if not well. In a process that has torch."""
     os.environ |= environment
-    from ciuic_trainer.importing import main
+    from ciuic_trainer.commands.import_checkpoint import main
 
     try:
         main(arguments)
@@ -137,7 +136,7 @@ def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tm
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
         run = RunStore(Store(s3.config()), RUN, world_size=1, contract=fits)
-        memory.fetch({0: running.tier(0)}, checkpoint, run, lambda: True)
+        pod_tier.fetch({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
         assert list(resumed.losses()) == [STEPS + 1]

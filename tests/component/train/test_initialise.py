@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from .ranks import job
-from .test_training import training
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
@@ -26,13 +26,13 @@ FAULTS: tuple[tuple[str, Any, str], ...] = (
 
 def spoil_one_after_the_other() -> None:
     """REFUSED with what is said of each fault. The last one stays."""
-    engine: Any = importlib.import_module("ciuic_trainer.train.engine")
+    engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
     initialise = engine.initialise
 
     def spoiled(model: Any, seed: int, *, lasting: bool) -> None:
         import torch.distributed
 
-        from ciuic_trainer.train.errors import TrainerError
+        from ciuic_trainer.train.base.errors import TrainerError
 
         for name, spoil, _ in FAULTS:
             initialise(model, seed, lasting=lasting)
@@ -57,7 +57,7 @@ def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path
 
 
 def round_differently_on_rank_1() -> None:
-    engine: Any = importlib.import_module("ciuic_trainer.train.engine")
+    engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
     reset = engine.reset_buffers
 
     def reset_buffers(model: Any, device: Any) -> None:
@@ -71,7 +71,7 @@ def round_differently_on_rank_1() -> None:
 
 def print_buffers() -> None:
     """BUFFERS with the sum of each, as the training begins."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
     def build_engine(*arguments: Any) -> Any:

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import STOPPED_EXIT_CODE
-from ciuic_trainer.shared.progress import ProgressReader
-
-from .injections import at_steps
-from .ranks import Job, job
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic_trainer.ipc.progress import ProgressReader
+from tests.support.processes.ranks import Job, job
+from tests.support.workloads.injections import at_steps
 
 pytestmark = pytest.mark.component
 

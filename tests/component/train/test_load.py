@@ -10,13 +10,13 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+
+from ciuic_api.training.accumulation import LoadQueries
+from ciuic_trainer.train.optim.dynamic_accumulation import LoadState, LoadWatch, after
 from localcluster import packages
 from localcluster.layout import Layout
-
-from api_server import free_ports
-from ciuic_api.accumulation import LoadQueries
-from ciuic_trainer.train.load import LoadState, LoadWatch, after
-from waiting import eventually
+from tests.support.processes.api_server import free_ports
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.component
 

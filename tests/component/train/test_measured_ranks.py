@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.shared.progress import Phase, ProgressReader
-
-from .ranks import job
-from .test_deepspeed import LITTLE
-from .test_training import training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.ipc.progress import Phase, ProgressReader
+from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
@@ -22,7 +21,7 @@ SLOWER = 100.0
 
 
 def slow_down_rank_1() -> None:
-    own_work: Any = importlib.import_module("ciuic_trainer.train.own_work").OwnWork
+    own_work: Any = importlib.import_module("ciuic_trainer.train.metrics.compute_timer").OwnWork
     seconds = own_work.seconds
     if os.environ["RANK"] == "1":
         own_work.seconds = lambda self: SLOWER * seconds(self)

@@ -8,16 +8,15 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent.preload import Preload
-from ciuic_trainer.shared.progress import Phase, ProgressReader
-
-from ..agent.gateway import Gateway
-from .patches import compare_with_pretrained, print_bytes_read
-from .ranks import call, job
-from .test_deepspeed import LITTLE, MIDDLE, STEPS
-from .test_training import training
-from .test_transformers_config import LIKE_V2_LITE
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.ipc.progress import Phase, ProgressReader
+from tests.component.train.patches import compare_with_pretrained, print_bytes_read
+from tests.component.train.test_deepspeed import LITTLE, MIDDLE, STEPS
+from tests.component.train.test_training import training
+from tests.component.train.test_transformers_config import LIKE_V2_LITE
+from tests.support.processes.ranks import call, job
+from tests.support.processes.s3_server import Gateway
 
 pytestmark = pytest.mark.component
 
@@ -63,8 +62,8 @@ def save(folder: Path, fields: dict[str, Any]) -> None:
     import torch
     from transformers import AutoModelForCausalLM
 
-    from ciuic_api.architecture import Model
-    from ciuic_trainer.train.model import routers, transformers_config
+    from ciuic_api.training.model import Model
+    from ciuic_trainer.train.model.build import routers, transformers_config
 
     model = AutoModelForCausalLM.from_config(transformers_config(Model.model_validate(fields), 64))
     if not fields:

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from .patches import with_fp8
-from .ranks import Attempt, call, job
-from .test_training import training
+from tests.component.train.patches import with_fp8
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import Attempt, call, job
 
 pytestmark = pytest.mark.component
 
@@ -31,7 +31,7 @@ MIXED = {
 
 def print_layers() -> None:
     """LAYERS with the type of each linear layer's output, or fp8."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
     def build_engine(*arguments: Any) -> Any:
@@ -129,9 +129,9 @@ def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path
 def compiled_fp8() -> None:
     """FRAMES with what torch compiled, and how much of it worked, after the training."""
     with_fp8()
-    device: Any = importlib.import_module("ciuic_trainer.train.device")
+    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.is_compiled_for = property(lambda _: True)
-    loop: Any = importlib.import_module("ciuic_trainer.train.loop")
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     train = loop.train
 
     def trained(*arguments: Any) -> Any:
@@ -159,7 +159,7 @@ def compile_what_has_no_kernel() -> tuple[str | None, list[str]]:
     import torch
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
-    from ciuic_trainer.train.linear_precision import compile_fp8
+    from ciuic_trainer.train.model.linear_precision import compile_fp8
 
     sizes: list[int] = []
 
@@ -187,7 +187,7 @@ def layers_of_another_model(model_type: str, sizes: dict[str, Any]) -> list[tupl
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    from ciuic_trainer.train.linear_precision import compute_in_fp8
+    from ciuic_trainer.train.model.linear_precision import compute_in_fp8
 
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, vocab_size=256, **sizes))

@@ -7,8 +7,8 @@ import sys
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-from .ranks import call
-from .test_training import training
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import call
 
 HEAVY = ("torch.", "deepspeed.", "transformers.", "numpy.", "pydantic.")
 

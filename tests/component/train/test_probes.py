@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 from ciuic_api.accelerators import Vendor, text_of
-from ciuic_api.architecture import Model
-from ciuic_api.training import Training
-from ciuic_trainer.shared.rank_env import RankEnv
-
-from .ranks import alone, call
+from ciuic_api.training.model import Model
+from ciuic_api.training.spec import Training
+from ciuic_trainer.ipc.rank_env import RankEnv
+from tests.support.processes.ranks import alone, call
 
 pytestmark = pytest.mark.component
 
@@ -21,7 +20,7 @@ pytestmark = pytest.mark.component
 def meets_itself(env: RankEnv) -> int:
     import torch.distributed
 
-    from ciuic_trainer.train.device import join, open_device
+    from ciuic_trainer.train.base.device import join, open_device
 
     join(env, open_device(env, deterministic=False))
     return int(torch.distributed.get_world_size())
@@ -36,7 +35,7 @@ def plugin_is_imported(folder: Path) -> bool:
     """By opening the device, which needs none here."""
     import sys
 
-    from ciuic_trainer.train.device import open_device
+    from ciuic_trainer.train.base.device import open_device
 
     (folder / "its_plugin.py").touch()
     sys.path.append(str(folder))
@@ -53,7 +52,7 @@ def expert_paths() -> list[str | None]:
     """For rows of 128 bytes, and for rows of 120, which grouped_mm refuses."""
     import torch
 
-    from ciuic_trainer.train.model import choose_expert_path, transformers_config
+    from ciuic_trainer.train.model.build import choose_expert_path, transformers_config
 
     def chosen(hidden_size: int) -> str | None:
         config = transformers_config(Model(hidden_size=hidden_size), 64)
@@ -70,8 +69,8 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
     """What it computes in, and what is said of it."""
     import torch
 
-    from ciuic_trainer.train.device import Device
-    from ciuic_trainer.train.precision import choose
+    from ciuic_trainer.train.base.device import Device
+    from ciuic_trainer.train.model.precision import choose
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
     training = Training.model_validate({"steps": 1, "precision": precision}).resolved()
@@ -102,8 +101,8 @@ def test_the_precision_is_what_the_device_has(
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
     import torch
 
-    from ciuic_trainer.train.linear_precision import in_use
-    from ciuic_trainer.train.precision import Chosen
+    from ciuic_trainer.train.model.linear_precision import in_use
+    from ciuic_trainer.train.model.precision import Chosen
 
     found = in_use(Chosen(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
     return found.name, found.remarks
@@ -118,9 +117,9 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     """What a training in fp16 computes in, whether DeepSpeed scales its loss, and what is said."""
     import torch
 
-    from ciuic_trainer.train.device import Device
-    from ciuic_trainer.train.engine import settings
-    from ciuic_trainer.train.precision import choose
+    from ciuic_trainer.train.base.device import Device
+    from ciuic_trainer.train.engine_builder import settings
+    from ciuic_trainer.train.model.precision import choose
 
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: False

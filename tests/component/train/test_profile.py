@@ -14,13 +14,12 @@ from typing import Any
 import pytest
 
 from ciuic_api.accelerators import text_of
-from ciuic_api.job import CustomAccelerator
-from ciuic_api.memory_estimate import estimate
-from ciuic_trainer.shared.progress import Phase, ProgressReader
-
-from .patches import print_state_bytes
-from .ranks import Attempt, Job, job
-from .test_training import training
+from ciuic_api.spec.job import CustomAccelerator
+from ciuic_api.training.memory_estimate import estimate
+from ciuic_trainer.ipc.progress import Phase, ProgressReader
+from tests.component.train.patches import print_state_bytes
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import Attempt, Job, job
 
 pytestmark = pytest.mark.component
 

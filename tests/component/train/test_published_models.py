@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import snapshot_download
 
-from ciuic_trainer.train.tokenize import Options, tokenize
-
-from .ranks import job
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from tests.support.processes.ranks import job
 
 pytestmark = [pytest.mark.component, pytest.mark.soak]
 NUMBERS = ("vocab_size", "hidden_size", "num_hidden_layers")

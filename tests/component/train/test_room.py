@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from .ranks import call
+from tests.support.processes.ranks import call
 
 pytestmark = pytest.mark.component
 
@@ -21,13 +21,13 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     """Of one of two ranks."""
     import torch
 
-    from ciuic_trainer.shared import container_memory
-    from ciuic_trainer.train.device import Device, room
+    from ciuic_trainer.system import cgroup_memory
+    from ciuic_trainer.train.base.device import Device, room
 
-    def look() -> container_memory.Memory:
-        return container_memory.Memory(limit_bytes=limit_bytes)
+    def look() -> cgroup_memory.Memory:
+        return cgroup_memory.Memory(limit_bytes=limit_bytes)
 
-    container_memory.look = look  # type: ignore[assignment]
+    cgroup_memory.look = look  # type: ignore[assignment]
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
     env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
     found = room(Device(torch.device("cpu"), torch.cpu, "gloo"), env)

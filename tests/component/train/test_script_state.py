@@ -11,9 +11,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-
-from .ranks import alone, call
+from ciuic_api.wire.lineage import CheckpointId
+from tests.support.processes.ranks import alone, call
 
 pytestmark = pytest.mark.component
 
@@ -23,7 +22,7 @@ def refusals() -> list[str]:
     import numpy as np
 
     from ciuic_trainer.checkpoint import _require_readable
-    from ciuic_trainer.train.errors import TrainerError
+    from ciuic_trainer.train.base.errors import TrainerError
 
     said = []
     for place in (7, np.arange(3)):

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.memory_estimate import FILLED_BY_AUTO, SHORTEST_SEQUENCE, estimate
-
-from .ranks import job
+from ciuic_api.training.memory_estimate import FILLED_BY_AUTO, SHORTEST_SEQUENCE, estimate
+from ciuic_api.wire.lineage import CheckpointId
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
@@ -18,13 +17,13 @@ RANKS = 2
 
 
 def one_has_little(limit_bytes: int) -> None:
-    from ciuic_trainer.shared import container_memory
+    from ciuic_trainer.system import cgroup_memory
 
-    def look() -> container_memory.Memory:
-        return container_memory.Memory(limit_bytes=limit_bytes)
+    def look() -> cgroup_memory.Memory:
+        return cgroup_memory.Memory(limit_bytes=limit_bytes)
 
     if os.environ["RANK"] == "1":
-        container_memory.look = look  # type: ignore[assignment]
+        cgroup_memory.look = look  # type: ignore[assignment]
 
 
 def test_it_is_found_once(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

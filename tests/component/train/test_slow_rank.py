@@ -11,13 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_operator.planner.slow_ranks import SLOW
-from ciuic_trainer.shared.progress import ProgressReader
-from ciuic_trainer.train.own_work import STEPS
-from waiting import until
-
-from .injections import at_steps
-from .ranks import Attempt, job
+from ciuic_operator.diagnosis.stragglers import SLOW
+from ciuic_trainer.ipc.progress import ProgressReader
+from ciuic_trainer.train.metrics.compute_timer import STEPS
+from tests.support.processes.ranks import Attempt, job
+from tests.support.waiting import until
+from tests.support.workloads.injections import at_steps
 
 pytestmark = pytest.mark.component
 

@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-
-from .patches import with_fp16
-from .ranks import job
-from .test_training import training
-from .walking import write_state
+from ciuic_api.wire.lineage import CheckpointId
+from tests.component.train.patches import with_fp16
+from tests.component.train.test_training import training
+from tests.component.train.walking import write_state
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from tools.python_environment import cache_folder
 
 pytestmark = [pytest.mark.component, pytest.mark.soak]
@@ -15,8 +16,8 @@ PACKAGES = ("wandb==0.31.0", "mlflow==3.18.0")
 WRITE = """
 import sys
 from pathlib import Path
-from ciuic_api.training import LogFiles
-from ciuic_trainer.train.trackers import open_trackers
+from ciuic_api.training.spec import LogFiles
+from ciuic_trainer.train.metrics.trackers import open_trackers
 
 trackers = open_trackers((LogFiles.WANDB, LogFiles.MLFLOW), Path(sys.argv[1]), "team/tiny", 1)
 for step in (1, 2):

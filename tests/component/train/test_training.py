@@ -11,20 +11,19 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.contract import contract
-from ciuic_api.learning_rate import bands, learning_rate, warmup_steps
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
-from ciuic_api.training import Training
-from ciuic_trainer.shared import messages
-from ciuic_trainer.shared.memory_tier import MemoryTier
-from ciuic_trainer.shared.shard_format import parse
-from ciuic_trainer.train.tokenize import Options, tokenize
-from waiting import until
-
-from .injections import at_steps
-from .ranks import Attempt, Job, call, job
-from .test_guards import all_of
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.learning_rate import bands, learning_rate, warmup_steps
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier
+from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.ipc import messages
+from tests.component.train.test_guards import all_of
+from tests.support.processes.ranks import Attempt, Job, call, job
+from tests.support.waiting import until
+from tests.support.workloads.injections import at_steps
 
 pytestmark = pytest.mark.component
 
@@ -196,9 +195,9 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
 
 def rate_factor_without_adaptive() -> float:
     """Of a job that had been annealed before it was suspended."""
-    from ciuic_trainer.train.annealing import Annealing
-    from ciuic_trainer.train.loop import apply_spec_changes, compute_lr_factor
-    from ciuic_trainer.train.state import TrainState
+    from ciuic_trainer.train.checkpoints.state import TrainState
+    from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+    from ciuic_trainer.train.trainer import apply_spec_changes, compute_lr_factor
 
     state, changed = TrainState(step=9, annealing=Annealing(factor=0.5)), Training(steps=99)
     apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
@@ -207,8 +206,8 @@ def rate_factor_without_adaptive() -> float:
 
 def best_before_and_after() -> list[float | None]:
     """Of a job that evaluates as many samples as before, and then more; the checkpoint is kept until there is a better one."""
-    from ciuic_trainer.train.loop import apply_spec_changes
-    from ciuic_trainer.train.state import TrainState
+    from ciuic_trainer.train.checkpoints.state import TrainState
+    from ciuic_trainer.train.trainer import apply_spec_changes
 
     best = CheckpointId(60, 1)
     state, found = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
@@ -230,10 +229,10 @@ def test_without_adaptive_the_planned_rate_holds_again(context: ForkServerContex
 def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
     """At the place of the checkpoint, and twelve samples later, of a job whose sources got other weights meanwhile; then how many
     losses the guards still compare with."""
-    from ciuic_trainer.train.guards import GuardState
-    from ciuic_trainer.train.loop import apply_spec_changes
-    from ciuic_trainer.train.mixture import Mixture
-    from ciuic_trainer.train.state import TrainState
+    from ciuic_trainer.train.checkpoints.state import TrainState
+    from ciuic_trainer.train.data.mixture import Mixture
+    from ciuic_trainer.train.optim.guards import GuardState
+    from ciuic_trainer.train.trainer import apply_spec_changes
 
     state = TrainState(
         consumed_samples=60, mixture=Mixture(weights=(2, 1), taken=(0, 0)), guard=GuardState(losses=(2.0, 2.1))

@@ -12,9 +12,9 @@ from transformers.models.auto.configuration_auto import model_type_to_module_nam
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-from ciuic_api.architecture import Model, Preset
-from ciuic_trainer.train.errors import ConfigurationError
-from ciuic_trainer.train.model import transformers_config
+from ciuic_api.training.model import Model, Preset
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.model.build import transformers_config
 
 pytestmark = pytest.mark.component
 

@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from builders import quiet
-from ciuic_api.lineage import CheckpointId
-from ciuic_operator.planner.restore import in_memories
-
-from .injections import dies_before_its_copy
-from .ranks import Job, job
-from .test_deepspeed import LITTLE
-from .test_training import training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_operator.planner.checkpoints.selection import in_memories
+from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_training import training
+from tests.support.builders import quiet
+from tests.support.processes.ranks import Job, job
+from tests.support.workloads.injections import dies_before_its_copy
 
 pytestmark = pytest.mark.component
 

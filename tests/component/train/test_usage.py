@@ -11,13 +11,12 @@ from typing import Any
 import pytest
 import torch
 
-from ciuic_api.training import Training
-from ciuic_trainer.train.device import Device
-from ciuic_trainer.train.usage import Usage, tokens_per_second_at_peak
-
-from .ranks import job
-from .test_deepspeed import LITTLE
-from .test_training import training
+from ciuic_api.training.spec import Training
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.metrics.mfu import Usage, tokens_per_second_at_peak
+from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_training import training
+from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
@@ -39,7 +38,7 @@ def test_what_is_not_known_is_not_told() -> None:
 
 def say_when_emptied() -> None:
     """By the vendor's module of torch, which is not asked on a CPU."""
-    device: Any = importlib.import_module("ciuic_trainer.train.device")
+    device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     ours = device.Device.empty_cache
 
     def empty_cache(_: Any) -> None:

@@ -11,17 +11,16 @@ from typing import Any
 
 import pytest
 
-import ciuic_api.lineage
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent import memory
-from ciuic_trainer.agent.records import ShardRecord, checksums
-from ciuic_trainer.agent.run_store import RunStore
-from ciuic_trainer.agent.store import Store
-from ciuic_trainer.agent.window import Window
-
-from ..agent.gateway import Gateway
-from .injections import at_steps
-from .ranks import Attempt, Job, job
+import ciuic_api.wire.lineage
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.checkpoints import pod_tier
+from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import Store
+from tests.support.processes.ranks import Attempt, Job, job
+from tests.support.processes.s3_server import Gateway
+from tests.support.workloads.injections import at_steps
 
 pytestmark = pytest.mark.component
 
@@ -55,7 +54,7 @@ class Run:
     data: Path
     folder: Path
     attempts: int = 0
-    lineage: list[ciuic_api.lineage.Attempt] = field(default_factory=list)
+    lineage: list[ciuic_api.wire.lineage.Attempt] = field(default_factory=list)
 
     def job(self, world_size: int) -> Any:
         """In new pods: nothing is in their memory."""
@@ -68,10 +67,10 @@ class Run:
     def start(self, running: Job, restore: CheckpointId | None = None) -> Attempt:
         self.attempts += 1
         parent = restore.attempt if restore is not None else None
-        self.lineage.append(ciuic_api.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
+        self.lineage.append(ciuic_api.wire.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
         if restore is not None:
             tiers = {rank: running.tier(rank) for rank in range(running.world_size)}
-            memory.fetch(tiers, restore, self.store(running.world_size), lambda: True)
+            pod_tier.fetch(tiers, restore, self.store(running.world_size), lambda: True)
         return running.start(self.attempts, restore=restore)
 
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:

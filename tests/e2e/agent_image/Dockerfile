@@ -28,5 +28,5 @@ ENV PATH=/opt/ciuic/venv/bin:$PATH \
     PYTHONUNBUFFERED=1
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
-RUN python -m compileall -q /opt/ciuic/lib/ciuic_api /opt/ciuic/lib/ciuic_trainer/agent /opt/ciuic/lib/ciuic_trainer/shared
+RUN python -m compileall -q /opt/ciuic/lib
 ENTRYPOINT ["python", "-m", "ciuic_trainer.agent"]

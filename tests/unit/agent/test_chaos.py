@@ -8,18 +8,21 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.chaos import Chaos
-from ciuic_trainer.shared import chaos, container_memory
-from ciuic_trainer.shared.container_memory import Memory
+from ciuic_trainer.ipc import fault_injection
+from ciuic_trainer.system import cgroup_memory
+from ciuic_trainer.system.cgroup_memory import Memory
 
 
 def test_no_node_runs_out_of_memory_for_want_of_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(container_memory, "look", Memory)
-    with pytest.raises(chaos.NotArmedError, match=r"set limits\.memory of the trainer container"):
-        chaos.inflict(tmp_path / "rank", Chaos.MEMORY)
+    monkeypatch.setattr(cgroup_memory, "look", Memory)
+    with pytest.raises(fault_injection.NotArmedError, match=r"set limits\.memory of the trainer container"):
+        fault_injection.inflict(tmp_path / "rank", Chaos.MEMORY)
 
 
 def test_who_slows_a_rank_down_says_nothing_when_it_is_killed() -> None:
-    source = "import signal; from ciuic_trainer.shared import chaos; chaos.INFLICT['slow'](); signal.pause()"
+    source = (
+        "import signal; from ciuic_trainer.ipc import fault_injection as chaos; chaos.INFLICT['slow'](); signal.pause()"
+    )
     with subprocess.Popen([sys.executable, "-c", source], stderr=subprocess.PIPE) as rank:
         assert rank.stderr is not None
         stat = Path(f"/proc/{rank.pid}/stat")

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, FailureKind
-from ciuic_trainer.agent.failure import describe
-from ciuic_trainer.shared.container_memory import Memory, detect_oom_kill, look, own_group
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, FailureKind
+from ciuic_trainer.agent.ranks.exit_cause import describe
+from ciuic_trainer.system.cgroup_memory import Memory, detect_oom_kill, look, own_group
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
 MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the folder"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.forking import Program, plan_preload, program
-from ciuic_trainer.agent.script_imports import find_preload
+from ciuic_trainer.agent.ranks.fork_client import Program, plan_preload, program
+from ciuic_trainer.agent.ranks.script_imports import find_preload
 
 HERE = str(Path(sys.executable).parent)
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from builders import agent_config
-from ciuic_api.agent_config import StoreConfig
-from ciuic_api.protocol import Directive
-from ciuic_trainer.agent.launch import Launch
-from ciuic_trainer.shared.container_cpus import cpus
-from ciuic_trainer.shared.progress import Phase, ProgressReader
-from ciuic_trainer.shared.rank_env import RankEnv
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.ipc.progress import Phase, ProgressReader
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.system.cgroup_cpu import cpus
+from tests.support.builders import agent_config
 
 GIVEN = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
 

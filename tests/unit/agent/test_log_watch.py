@@ -2,8 +2,8 @@
 
 import pytest
 
-from ciuic_api.protocol import FailureKind, LogPattern, LogSeen
-from ciuic_trainer.agent.log_watch import QUOTED_CHARACTERS, LogWatch
+from ciuic_api.wire.messages import FailureKind, LogPattern, LogSeen
+from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatch
 
 FATAL = LogPattern(name="fatal", pattern=r"CUDA error: \w+")
 BEATS = LogPattern(name="beats", pattern=r"^step \d+", stop="^done$", waits=True)

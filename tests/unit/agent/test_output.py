@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciuic_trainer.agent import output
+from ciuic_trainer.agent.util import log as output
 
 
 def test_a_log_that_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.phase_times import percentile, phase_times
-from ciuic_trainer.shared import progress, stays
-from ciuic_trainer.shared.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_trainer.agent.ranks.phase_times import percentile, phase_times
+from ciuic_trainer.ipc import phase_durations, progress
+from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
 Move = Callable[[ProgressWriter], None]
 
@@ -83,8 +83,8 @@ def test_what_only_repeats_the_phase_is_no_movement(told: Callable[..., dict[str
 
 
 def test_the_newest_are_kept(told: Callable[..., dict[str, tuple[int, float]]]) -> None:
-    slow, quick = [(9.0, step(1)), (9.0, step(2))] * 10, [(1.0, step(3)), (1.0, step(4))] * (stays.KEPT // 2)
-    assert told((0.0, enter(Phase.STEP)), *slow, *quick)["step"] == (20 + stays.KEPT, 1.0)
+    slow, quick = [(9.0, step(1)), (9.0, step(2))] * 10, [(1.0, step(3)), (1.0, step(4))] * (phase_durations.KEPT // 2)
+    assert told((0.0, enter(Phase.STEP)), *slow, *quick)["step"] == (20 + phase_durations.KEPT, 1.0)
 
 
 def test_of_many_ranks_the_slowest_is_told_and_the_count_of_one() -> None:

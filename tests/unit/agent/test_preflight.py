@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent import preflight
+from ciuic_trainer.agent.health import preflight
 
 INTERFACES = {
     "eth0": ("0x1003\n", "up\n"),

@@ -4,8 +4,8 @@ import os
 import threading
 from functools import partial
 
-from ciuic_trainer.agent.rank_output import RankOutput, shown
-from waiting import eventually
+from ciuic_trainer.agent.ranks.output import RankOutput, shown
+from tests.support.waiting import eventually
 
 
 def test_a_reader_may_take_any_time_for_the_last_lines() -> None:

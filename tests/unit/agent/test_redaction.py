@@ -8,12 +8,14 @@ import msgspec.inspect
 import pytest
 from botocore.stub import Stubber
 
-from ciuic_api.agent_config import STORE_KEYS_ENV, StoreConfig
-from ciuic_api.protocol import AgentState, Owner, Report, RunState, StoreState
-from ciuic_trainer.agent import serving, store, store_keys
-from ciuic_trainer.agent.rank_output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
-from ciuic_trainer.shared import redaction
-from ciuic_trainer.shared.redaction import redact, redact_bytes, redact_report, register_secret
+from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
+from ciuic_trainer.agent import main
+from ciuic_trainer.agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
+from ciuic_trainer.storage import credentials as store_keys
+from ciuic_trainer.storage import s3
+from ciuic_trainer.system import redaction
+from ciuic_trainer.system.redaction import redact, redact_bytes, redact_report, register_secret
 
 
 @pytest.fixture(autouse=True)
@@ -58,10 +60,10 @@ def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) 
 
 def test_the_termination_message_is_redacted(tmp_path: Path) -> None:
     path = tmp_path / "termination-log"
-    serving.redact_termination_message(path)
+    main.redact_termination_message(path)
     assert not path.exists()
     path.write_text("cannot get https://bob:password@hub")
-    serving.redact_termination_message(path)
+    main.redact_termination_message(path)
     assert path.read_text() == "cannot get https://bob:***@hub"
 
 
@@ -116,7 +118,7 @@ def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.Monke
 def test_store_errors_are_redacted_before_truncation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
-    client = store.Store(StoreConfig(bucket="bucket", prefix="run"))
-    with Stubber(client._client) as responses, pytest.raises(store.Refused, match=r"\.\*\*\*"):
-        responses.add_client_error("get_object", "AccessDenied", "." * (store.SAID_CHARACTERS - 8) + "old-secret")
+    client = s3.Store(StoreConfig(bucket="bucket", prefix="run"))
+    with Stubber(client._client) as responses, pytest.raises(s3.Refused, match=r"\.\*\*\*"):
+        responses.add_client_error("get_object", "AccessDenied", "." * (s3.SAID_CHARACTERS - 8) + "old-secret")
         client.get("key")

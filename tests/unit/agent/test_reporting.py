@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from ciuic_trainer.agent.reporting import Start, start_of
-from ciuic_trainer.shared import progress
-from ciuic_trainer.shared.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_trainer.agent.ranks.reporting import Start, start_of
+from ciuic_trainer.ipc import progress
+from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
 
 def test_the_rank_that_is_the_furthest_behind_counts(tmp_path: Path) -> None:

@@ -6,17 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.agent import memory, restoring
-from ciuic_trainer.agent.restoring import Restoring
-from ciuic_trainer.agent.store import Unreachable
-from waiting import eventually
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.agent.checkpoints import pod_tier, restorer
+from ciuic_trainer.agent.checkpoints.restorer import Restoring
+from ciuic_trainer.storage.s3 import Unreachable
+from tests.support.waiting import eventually
 
 
 async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes: list[Exception | None] = [Unreachable("bucket b does not answer")]
-    monkeypatch.setattr(memory, "fetch", lambda *_: outcomes[0])
-    monkeypatch.setattr(restoring, "FETCH_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(pod_tier, "fetch", lambda *_: outcomes[0])
+    monkeypatch.setattr(restorer, "FETCH_AGAIN_SECONDS", 0.0)
     with ThreadPoolExecutor(1) as threads:
         restore = Restoring(None, threads, lambda: None)
         assert restore.waiting(time.monotonic()) is None
@@ -38,7 +38,7 @@ async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: p
 async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pods beside it wait, and nobody would know for whom."""
     arrived = threading.Event()
-    monkeypatch.setattr(memory, "fetch", lambda *_: (arrived.wait(60), None)[1])
+    monkeypatch.setattr(pod_tier, "fetch", lambda *_: (arrived.wait(60), None)[1])
     with ThreadPoolExecutor(1) as threads:
         restore = Restoring(None, threads, lambda: None)
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_trainer.agent.shortages import Room, Volume, rooms, told
-from ciuic_trainer.shared.container_memory import Memory
+from ciuic_trainer.agent.health.resource_pressure import Room, Volume, rooms, told
+from ciuic_trainer.system.cgroup_memory import Memory
 
 GIB = 2**30
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from ciuic_api.protocol import TERMINATED_EXIT_CODE, AgentState, Directive
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.processes import Rank, Ranks
+from ciuic_trainer.agent.ranks.processes import Rank, Ranks
 from ciuic_trainer.agent.supervisor import ASKED_SECONDS, RANKS_GONE_SECONDS, Adopt, Exit, Facts, Kill, Local
 
 NEXT = Directive(attempt=2, run=False, slot=0)

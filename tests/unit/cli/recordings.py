@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from ciuic_cli.snapshot import Snapshot, snapshot
+from ciuic_cli.client.job_summary import Snapshot, snapshot
 
 FOLDER = Path(__file__).parent / "recorded"
 NAMES = sorted(file.stem for file in FOLDER.glob("*.json"))

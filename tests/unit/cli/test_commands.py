@@ -14,9 +14,10 @@ from kubernetes import client, stream
 from typer.testing import CliRunner
 
 from ciuic_cli import __main__ as main
-from ciuic_cli.cluster import Cluster
-from ciuic_cli.errors import CliError, NotFound, Refused, Unreachable
-from unit.cli.recordings import load
+from ciuic_cli.client.kube import Cluster
+from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+from tests.support import ROOT
+from tests.unit.cli.recordings import load
 
 
 class Api:
@@ -67,7 +68,7 @@ def answers(name: str, **status: Any) -> dict[str, tuple[int, Any]]:
 
 
 def run(monkeypatch: pytest.MonkeyPatch, api: Api, *words: str) -> Any:
-    monkeypatch.setattr("ciuic_cli.cluster.connect", lambda *_: Cluster(api, "x"))
+    monkeypatch.setattr("ciuic_cli.client.kube.connect", lambda *_: Cluster(api, "x"))
     monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
     return CliRunner().invoke(main.app, words)
 
@@ -267,7 +268,7 @@ def test_evidence_out_of_the_pods(monkeypatch: pytest.MonkeyPatch) -> None:
         return 0, json.dumps({"number": 0, "slot": 0, "ranks": [{"rank": 0, "exit_code": 3, "last_lines": ["boom"]}]})
 
     monkeypatch.setattr(Cluster, "execute", execute)
-    monkeypatch.setattr("ciuic_cli.cluster.wait", lambda asked, _: wait(asked, return_when=FIRST_COMPLETED))
+    monkeypatch.setattr("ciuic_cli.client.kube.wait", lambda asked, _: wait(asked, return_when=FIRST_COMPLETED))
     try:
         result = run(monkeypatch, Api(answers("restarting")), "evidence", "tiny")
     finally:
@@ -412,7 +413,7 @@ def test_an_unknown_field_comes_as_a_500_and_is_told_as_a_mistake() -> None:
 
 def test_submit_explains_an_unreachable_webhook(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
-    example = Path(__file__).parents[3] / "deploy/examples/checkpoint-label.yaml"
+    example = ROOT / "deploy/examples/checkpoint-label.yaml"
     file.write_text(example.read_text().replace("name: checkpoint-label", "name: tiny"))
     api = Api({f"PATCH {TINY}": (500, {"message": "failed calling webhook"})})
     error = str(run(monkeypatch, api, "submit", str(file), "-n", "x").exception)
@@ -431,7 +432,7 @@ def test_main_prints_an_error_and_exits_with_1(
     def connect(*_: Any) -> Cluster:
         raise CliError("there is no kubeconfig; set KUBECONFIG")
 
-    monkeypatch.setattr("ciuic_cli.cluster.connect", connect)
+    monkeypatch.setattr("ciuic_cli.client.kube.connect", connect)
     monkeypatch.setattr("sys.argv", ["kubectl-deepseek", "status", "tiny"])
     with pytest.raises(SystemExit) as end:
         main.main()

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_cli.console import console
-from ciuic_cli.errors import CliError
-from ciuic_cli.evidence import evidence_report, failures, places, slots, told, why_none
-from unit.cli.recordings import load
+from ciuic_cli.commands.diagnostics import evidence_report, failures, places, slots, told, why_none
+from ciuic_cli.common.console import console
+from ciuic_cli.common.errors import CliError
+from tests.unit.cli.recordings import load
 
 FAILURE = {
     "reason": "Hang",
@@ -20,7 +20,7 @@ FAILURE = {
 WAITS = (
     {
         "name": "MainThread",
-        "frames": ["torch/distributed/distributed_c10d.py:2501 all_reduce", "ciuic_trainer/train/loop.py:90 run"],
+        "frames": ["torch/distributed/distributed_c10d.py:2501 all_reduce", "ciuic_trainer/train/trainer.py:90 run"],
     },
     {"name": "collectives", "frames": ["python3.11/threading.py:331 wait"]},
 )

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.jobstatus import LEDGER_KEPT
-from ciuic_cli.console import console
-from ciuic_cli.history import ettr, history_view, totals
-from unit.cli.recordings import NAMES, load, recorded
-from unit.cli.test_view import shown
+from ciuic_api.status.job import LEDGER_KEPT
+from ciuic_cli.common.console import console
+from ciuic_cli.views.history import ettr, history_view, totals
+from tests.unit.cli.recordings import NAMES, load, recorded
+from tests.unit.cli.test_view import shown
 
 STAGES = {"detect": 500, "decide": 0, "kill": 1040, "pods": 0, "restore": 250, "start": 4000, "firstStep": 2000}
 RECOVERED = {

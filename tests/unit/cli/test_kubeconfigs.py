@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import yaml
 
-from ciuic_cli.cluster import connect
-from ciuic_cli.errors import CliError
+from ciuic_cli.client.kube import connect
+from ciuic_cli.common.errors import CliError
 
 
 def kubeconfig(path: Path, *names: str, current: str | None = None) -> Path:

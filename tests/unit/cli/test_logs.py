@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_cli.errors import CliError, NotFound, Refused, Unreachable
-from ciuic_cli.logs import followed, select
-from ciuic_cli.logs import recorded as recorded_lines
-from ciuic_cli.snapshot import Snapshot, snapshot
-from unit.cli.recordings import recorded
+from ciuic_cli.client.job_summary import Snapshot, snapshot
+from ciuic_cli.commands.logs import followed, select
+from ciuic_cli.commands.logs import recorded as recorded_lines
+from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+from tests.unit.cli.recordings import recorded
 
 LOG = {
     "tiny-0-0": ["[agent] slot 0 of 2", "[rank 0] step 1", "[rank 1] step 1", "[rank 0] step 2", "[rank 10] no"],

@@ -13,14 +13,15 @@ import yaml
 from PIL import Image, ImageColor
 from typer.testing import CliRunner
 
-from ciuic_api.learning_rate import learning_rate
-from ciuic_api.training import Training
+from ciuic_api.training.learning_rate import learning_rate
+from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
-from ciuic_cli import chart, plot
-from ciuic_cli.curves import plan
-from ciuic_cli.errors import CliError
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.views import lr_image, lr_terminal
+from ciuic_cli.views.lr_series import plan
+from tests.support import ROOT
 
-EXAMPLE = Path(__file__).parents[3] / "deploy/examples/deepseekjob.yaml"
+EXAMPLE = ROOT / "deploy/examples/deepseekjob.yaml"
 
 
 def training(**rate: Any) -> Training:
@@ -57,13 +58,13 @@ def test_what_the_controller_can_make_of_it_is_drawn_too() -> None:
 def test_odd_lengths_can_be_drawn(steps: int, warmup: int) -> None:
     found = plan(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
     assert found.steps[0] == 1 and found.steps[-1] == steps
-    assert plot.terminal(found, 60, 10).plain and chart.svg(found) and chart.png(found)
+    assert lr_terminal.terminal(found, 60, 10).plain and lr_image.svg(found) and lr_image.png(found)
 
 
 def test_the_terminal_shows_the_shape() -> None:
     """A curve that only falls has its highest dots on the left and its lowest on the right."""
     chosen = training(warmupSteps=0, minRatio=0)
-    rows = plot.terminal(plan(chosen, points=100), columns=40, rows=8).plain.splitlines()[:8]
+    rows = lr_terminal.terminal(plan(chosen, points=100), columns=40, rows=8).plain.splitlines()[:8]
     heights = [next(row for row in range(8) if rows[row].partition("│")[2][column] != " ") for column in range(40)]
     assert heights == sorted(heights) and heights[0] == 0 and heights[-1] == 7
     assert heights[19] in (3, 4), "half way down half way through"
@@ -75,16 +76,16 @@ def test_files_hold_every_series(tmp_path: Path) -> None:
         assert result.exit_code == 0, result.output
     with Image.open(tmp_path / "lr.png") as image:
         colours = {colour for _, colour in image.getcolors(1 << 16) or ()}
-        assert image.size == (1440, 720) and ImageColor.getrgb(chart.COLOURS[0]) in colours
+        assert image.size == (1440, 720) and ImageColor.getrgb(lr_image.COLOURS[0]) in colours
     root = xml.etree.ElementTree.parse(tmp_path / "lr.svg").getroot()
     lines = root.iter("{http://www.w3.org/2000/svg}polyline")
-    (line,) = (line for line in lines if line.attrib["stroke"] != chart.GRID)
+    (line,) = (line for line in lines if line.attrib["stroke"] != lr_image.GRID)
     heights = [float(point.partition(",")[2]) for point in line.attrib["points"].split()]
     assert len(heights) > 200 and min(heights) == pytest.approx(40) and heights[0] > heights[-1]
 
 
 def test_it_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("ciuic_cli.cluster.connect")
+    monkeypatch.delattr("ciuic_cli.client.kube.connect")
     result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE)])
     assert result.exit_code == 0, result.output
     rates = dict(re.findall(r"^ +([a-z -]+?)  step [\d,]+ +(\S+)$", result.output, re.M))

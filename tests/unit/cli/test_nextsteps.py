@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
-from ciuic_api.nextsteps import QUIET, STEPS, next_step
 from ciuic_api.reasons import Reason
+from ciuic_api.remediation import QUIET, STEPS, next_step
 
 WAITING = {
     Reason.CREATING_PODS, Reason.SPARE_TAKES_OVER, Reason.WAITING_FOR_PODS, Reason.WAITING_FOR_AGENTS, Reason.QUIESCING,

@@ -1,17 +1,16 @@
 """What `submit` says of a file, and of the server's refusals."""
 
 import copy
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from ciuic_api.job_file import documents
-from ciuic_cli.errors import CliError, Refused
-from ciuic_cli.submitting import explain, memory, read, training
+from ciuic_api.spec.loader import documents
+from ciuic_cli.commands.submit import explain, memory, read, training
+from ciuic_cli.common.errors import CliError, Refused
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 JOB: dict[str, Any] = {
     "apiVersion": "ciuic.io/v1alpha1",
     "kind": "DeepSeekJob",

@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
-from ciuic_cli.console import console
-from ciuic_cli.snapshot import Snapshot, snapshot
-from ciuic_cli.view import MAX_PODS, duration, job_line, job_list, job_view
-from unit.cli.recordings import NAMES, NOW, load, recorded
+from ciuic_cli.client.job_summary import Snapshot, snapshot
+from ciuic_cli.common.console import console
+from ciuic_cli.views.status import MAX_PODS, duration, job_line, job_list, job_view
+from tests.unit.cli.recordings import NAMES, NOW, load, recorded
 
 
 def shown(job: Snapshot, width: int = 100) -> str:

@@ -12,6 +12,7 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 
 import pytest
+
 from localcluster import background, binaries, conda_forge, python_packages
 from localcluster.layout import Layout
 from localcluster.output import Failure

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+
 from localcluster import builds, images
 
 LISTING = """\

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+
 from localcluster import network
 from localcluster.layout import Layout
 from localcluster.output import Failure

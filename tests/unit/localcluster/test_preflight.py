@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
 from localcluster import components, network, preflight
 from localcluster.layout import Layout
 from localcluster.output import Failure

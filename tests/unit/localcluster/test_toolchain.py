@@ -4,6 +4,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+
 from localcluster import go_build, python_packages
 from localcluster.layout import Layout
 

@@ -5,7 +5,15 @@ from datetime import timedelta
 
 import pytest
 
-from builders import (
+from ciuic_api.status.goodput import Account, Mark, Stages
+from ciuic_api.status.job import LedgerEntry, LineageLink
+from ciuic_api.wire.messages import RankState, Report, Tier
+from ciuic_api.wire.phases import Phase
+from ciuic_operator import planner
+from ciuic_operator.core import goodput as accounts
+from ciuic_operator.core.goodput import CELL, HOUR, ettr, ettr_last_hour, opened, rolled_back, stepped
+from ciuic_operator.core.model import Plan, Pod
+from tests.support.builders import (
     NOW,
     PODS,
     AgentFailure,
@@ -25,14 +33,6 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.accounts import Account, Mark, Stages
-from ciuic_api.jobstatus import LedgerEntry, LineageLink
-from ciuic_api.phases import Phase
-from ciuic_api.protocol import RankState, Report, Tier
-from ciuic_operator import account as accounts
-from ciuic_operator import planner
-from ciuic_operator.account import CELL, HOUR, ettr, ettr_last_hour, opened, rolled_back, stepped
-from ciuic_operator.model import Plan, Pod
 
 SECOND = 1000
 

@@ -1,6 +1,6 @@
 """Tests for the exponential backoff formula."""
 
-from ciuic_operator.backoff import backoff_seconds
+from ciuic_operator.core.backoff import backoff_seconds
 
 
 def test_delay_doubles_up_to_the_maximum() -> None:

@@ -5,12 +5,26 @@ from typing import Any
 
 import pytest
 
-from builders import NOW, PODS, JobStatus, State, ended, job, pod, quiet, replace, restarting, status, trains, world
-from ciuic_api.protocol import Report
 from ciuic_api.reasons import Reason
+from ciuic_api.wire.messages import Report
 from ciuic_operator import planner
-from ciuic_operator.model import CreatePod, DeletePod, Node, Plan, Pod, World
-from unit.operator.situations import creates, deletes, silent
+from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, World
+from tests.support.builders import (
+    NOW,
+    PODS,
+    JobStatus,
+    State,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    restarting,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import creates, deletes, silent
 
 
 @pytest.mark.parametrize(

@@ -1,15 +1,13 @@
 """Who holds the others up, judged from hangs that were recorded (`component/agent/test_hangs.py`) and some that can not be."""
 
-from pathlib import Path
-
 import pytest
 from msgspec.structs import replace
 
-from ciuic_api.protocol import Collective, Stack
-from ciuic_operator.culprit import BROUGHT, MEETING, named, wait_for_storage
-from recorded_hangs import FOLDER, recorded
+from ciuic_api.wire.messages import Collective, Stack
+from ciuic_operator.diagnosis.hang_attribution import BROUGHT, MEETING, named, wait_for_storage
+from tests.support import ROOT
+from tests.support.recorded_hangs import FOLDER, recorded
 
-ROOT = Path(__file__).parents[3]
 NOT_CALLED = "it has not reached all_reduce 26, in which the others wait: "
 NOT_IN = "it is not in the collective that the others wait in: "
 
@@ -75,12 +73,15 @@ def test_who_does_not_come_to_the_first_meeting_is_named() -> None:
     file, function = MEETING
     assert f"def {function}(" in (ROOT / "trainer_image" / file).read_text()
     stacks = [
-        Stack(rank=number, frames=(f"{file}:135 {function}", "ciuic_trainer/train/loop.py:83 train"))
+        Stack(rank=number, frames=(f"{file}:135 {function}", "ciuic_trainer/train/trainer.py:83 train"))
         for number in (0, 2)
     ]
     stacks.insert(
         1,
-        Stack(rank=1, frames=("ciuic_trainer/train/device.py:110 open_device", "ciuic_trainer/train/loop.py:80 train")),
+        Stack(
+            rank=1,
+            frames=("ciuic_trainer/train/base/device.py:110 open_device", "ciuic_trainer/train/trainer.py:80 train"),
+        ),
     )
     found = named(stacks, dict.fromkeys(range(3), (0, 0)))
     assert found is not None and (found.rank, found.why[: len(NOT_IN)]) == (1, NOT_IN)
@@ -273,4 +274,4 @@ def test_who_can_not_be_read() -> None:
 
 
 def test_where_ranks_wait_for_files_is_a_file_of_the_trainer() -> None:
-    assert "def wait(" in (Path(__file__).parents[3] / "trainer_image" / BROUGHT).read_text()
+    assert "def wait(" in (ROOT / "trainer_image" / BROUGHT).read_text()

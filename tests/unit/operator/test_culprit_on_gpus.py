@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from ciuic_api.protocol import Collective, Stack
-from ciuic_operator.culprit import named
-from ciuic_trainer.shared.collectives import telling
+from ciuic_api.wire.messages import Collective, Stack
+from ciuic_operator.diagnosis.hang_attribution import named
+from ciuic_trainer.ipc.flight_recorder import telling
 
 RANKS, SEEDS = 4, 25
 Group = tuple[int, ...]

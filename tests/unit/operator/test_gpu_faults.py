@@ -6,7 +6,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as changed
 
-from builders import (
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Watchdog
+from ciuic_api.status.job import AvoidedNode, ExclusionReason, Pace
+from ciuic_api.wire.messages import Evidence, GpuFault, RankState, Report
+from ciuic_api.wire.phases import Phase
+from ciuic_operator import planner
+from ciuic_operator.core.model import Job, Node, Plan
+from ciuic_operator.core.phase_timeouts import pace_key
+from ciuic_operator.core.status import timestamp
+from ciuic_operator.diagnosis import gpu_faults
+from ciuic_operator.planner.placement.node_exclusion import AVOIDED_SECONDS
+from tests.support.builders import (
     NOW,
     PODS,
     AgentFailure,
@@ -22,16 +33,6 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.jobstatus import AvoidedNode, ExclusionReason, Pace
-from ciuic_api.phases import Phase
-from ciuic_api.protocol import Evidence, GpuFault, RankState, Report
-from ciuic_api.reasons import Reason
-from ciuic_api.watching import Watchdog
-from ciuic_operator import gpu_faults, planner
-from ciuic_operator.deadlines import pace_key
-from ciuic_operator.model import Job, Node, Plan
-from ciuic_operator.planner.ladder import AVOIDED_SECONDS
-from ciuic_operator.status import timestamp
 
 UNCONTAINED = GpuFault(gpu=3, xid=95)
 ILLEGAL_ACCESS = GpuFault(gpu=3, xid=31)

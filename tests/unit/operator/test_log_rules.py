@@ -2,8 +2,8 @@
 
 import pytest
 
-from ciuic_api.log_rules import SHIPPED, LogRule
-from ciuic_api.patterns import compile_pattern
+from ciuic_api.spec.log_rules import SHIPPED, LogRule
+from ciuic_api.spec.patterns import compile_pattern
 
 
 @pytest.mark.parametrize("field", ["pattern", "stopPattern"])

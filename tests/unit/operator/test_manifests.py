@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from builders import UID, job, status
-from ciuic_api import agent_config
-from ciuic_api.jobstatus import AvoidedNode, ExclusionReason
 from ciuic_api.names import SPARE
-from ciuic_operator.manifests import Platform, memory_tier_bytes, memory_tier_problem, rank_pod
-from ciuic_operator.merging import merged
-from ciuic_operator.model import Job
+from ciuic_api.status.job import AvoidedNode, ExclusionReason
+from ciuic_api.wire import agent_config
+from ciuic_operator.core.model import Job
+from ciuic_operator.pods.builder import Platform, memory_tier_bytes, memory_tier_problem, rank_pod
+from ciuic_operator.pods.template_merge import merged
+from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"
 PLATFORM = Platform(hub_url="wss://hub.system.svc:8443/v1/agent", hub_ca_pem="CA", cluster="cluster-1")

@@ -15,27 +15,28 @@ import msgspec
 from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 
-from builders import PATH, world
-from ciuic_api import names, protocol
-from ciuic_api.crd import model_schema
-from ciuic_api.job import JobSpec
-from ciuic_api.jobstatus import JobStatus
-from ciuic_cli import submitting
-from ciuic_cli.errors import CliError
+from ciuic_api import names
+from ciuic_api.codegen.crd import model_schema
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire import messages
+from ciuic_cli.commands import submit
+from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
+from ciuic_operator.agent_server.server import relevant
 from ciuic_operator.alerts.formats import FORMATS
-from ciuic_operator.alerts.raising import raised
-from ciuic_operator.hub import relevant
-from ciuic_operator.manifests import rank_pod
-from ciuic_operator.model import World
-from ciuic_operator.parse import parse
-from component.operator.test_parse import body
-from schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
-from unit.operator.alert_samples import message
-from unit.operator.situations import HEALTHY
-from unit.operator.test_alert_formats import compose
-from unit.operator.test_manifests import PLATFORM
-from unit.operator.test_planner import ROWS
+from ciuic_operator.alerts.triggers import raised
+from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.core.model import World
+from ciuic_operator.pods.builder import rank_pod
+from tests.component.operator.test_parse import body
+from tests.support.builders import PATH, world
+from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
+from tests.unit.operator.alerts.samples import message
+from tests.unit.operator.alerts.test_formats import compose
+from tests.unit.operator.planner.test_planner import ROWS
+from tests.unit.operator.planner_cases.fixtures import HEALTHY
+from tests.unit.operator.test_manifests import PLATFORM
 
 SETTINGS = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", 50)),
@@ -49,7 +50,7 @@ SCENARIOS = st.sampled_from(sorted(WORLDS))
 
 SPEC_FIELDS = {name: from_schema(node, {}) for name, node in model_schema(JobSpec)["properties"].items()}
 ANNOTATIONS = some_fields({value: TEXT for name, value in vars(names).items() if name.startswith("ANNOTATION_")})
-PROTOCOL_TYPES = msgspec.json.schema(protocol.Report)["$defs"]
+PROTOCOL_TYPES = msgspec.json.schema(messages.Report)["$defs"]
 REPORT_FIELDS = {
     name: from_schema(node, PROTOCOL_TYPES) for name, node in PROTOCOL_TYPES["Report"]["properties"].items()
 }
@@ -67,7 +68,7 @@ def reconcile_repeatedly(current: World) -> None:
         current = replace(current, now=current.now + timedelta(seconds=elapsed_seconds))
         plan = planner.plan(current)
         for directive in plan.directives.values():
-            protocol.decode_directive(protocol.encode(directive))
+            messages.decode_directive(messages.encode(directive))
         status = JobStatus.model_validate_json(json.dumps(plan.status.to_json(), allow_nan=False))
         job = replace(current.job, status=status)
         for alert in raised(job, current.job.status, current.now):
@@ -80,7 +81,7 @@ def reconcile_repeatedly(current: World) -> None:
 def process_new_job(job_body: Json) -> None:
     """Pass a job through the CLI's checks, the parser, the planner and pod rendering."""
     with suppress(CliError):
-        submitting.check(job_body, "job.yaml")
+        submit.check(job_body, "job.yaml")
     job = parse(job_body).job
     reconcile_repeatedly(world(job))
     if not job.pod_error:
@@ -108,12 +109,12 @@ def test_any_pod_template_is_rendered_or_rejected(pod: Json, container: Json) ->
     process_new_job(body(checkpoint={"path": PATH}, podTemplate=template))
 
 
-def process_reports(current: World, edit: Callable[[int, protocol.Report], object]) -> None:
+def process_reports(current: World, edit: Callable[[int, messages.Report], object]) -> None:
     """Replace each agent's report with `edit(index, report)`, pass it through the wire format, and reconcile."""
     agents = dict(current.agents)
     for index, (pod_uid, agent) in enumerate(agents.items()):
         with suppress(msgspec.DecodeError):  # The hub closes the connection and keeps the previous report.
-            agents[pod_uid] = replace(agent, report=protocol.decode_report(protocol.encode(edit(index, agent.report))))
+            agents[pod_uid] = replace(agent, report=messages.decode_report(messages.encode(edit(index, agent.report))))
         relevant(agents[pod_uid].report)
     reconcile_repeatedly(replace(current, agents=agents))
 

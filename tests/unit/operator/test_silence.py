@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as changed
 
-from builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
-from ciuic_api.jobstatus import CheckpointSeen, Failure
-from ciuic_api.protocol import Listener, LogSeen, NeighbourSeen, Tier, UploadState
 from ciuic_api.reasons import Reason
+from ciuic_api.status.job import CheckpointSeen, Failure
+from ciuic_api.wire.messages import Listener, LogSeen, NeighbourSeen, Tier, UploadState
 from ciuic_operator import planner
-from ciuic_operator.model import DeletePod, Node, World
-from ciuic_operator.planner.ladder import looks_elsewhere
-from ciuic_operator.silence import Cut, cut, lost_pods, ring
-from ciuic_operator.status import timestamp
+from ciuic_operator.core.model import DeletePod, Node, World
+from ciuic_operator.core.status import timestamp
+from ciuic_operator.diagnosis.heartbeats import Cut, cut, lost_pods, ring
+from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from tests.support.builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 
 
 def hears(*pairs: tuple[int, float]) -> tuple[NeighbourSeen, ...]:

@@ -5,13 +5,13 @@ from datetime import timedelta
 
 import pytest
 
-from builders import NOW, PODS, JobStatus, job, status, trains, world
-from ciuic_api.phases import Phase
-from ciuic_api.protocol import RankState, Report
 from ciuic_api.reasons import Reason
+from ciuic_api.wire.messages import RankState, Report
+from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
-from ciuic_operator.model import EmitEvent, Plan
-from ciuic_operator.planner.slow_ranks import PERSISTS_SECONDS, SLOW, STILL_SLOW
+from ciuic_operator.core.model import EmitEvent, Plan
+from ciuic_operator.diagnosis.stragglers import PERSISTS_SECONDS, SLOW, STILL_SLOW
+from tests.support.builders import NOW, PODS, JobStatus, job, status, trains, world
 
 
 def working(slot: int, *seconds: float, load: float = 0.5) -> Report:

@@ -6,7 +6,16 @@ import jsonschema  # type: ignore[import-untyped]
 import pytest
 from pydantic import ValidationError
 
-from builders import (
+from ciuic_api.codegen.crd import model_schema
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import QUARANTINE_KEPT, Condition, Quarantined, RestartCounts
+from ciuic_api.wire.messages import Evidence
+from ciuic_operator import planner
+from ciuic_operator.alerts.triggers import raised
+from ciuic_operator.core.status import changed
+from ciuic_operator.core.status_limits import fit_to_schema
+from tests.support.builders import (
     NOW,
     PODS,
     AgentFailure,
@@ -23,17 +32,8 @@ from builders import (
     trains,
     world,
 )
-from ciuic_api.conditions import ConditionKind
-from ciuic_api.crd import model_schema
-from ciuic_api.jobstatus import QUARANTINE_KEPT, Condition, Quarantined, RestartCounts
-from ciuic_api.protocol import Evidence
-from ciuic_api.reasons import Reason
-from ciuic_operator import planner
-from ciuic_operator.alerts.raising import raised
-from ciuic_operator.status import changed
-from ciuic_operator.status_limits import fit_to_schema
-from unit.operator.situations import HEALTHY
-from unit.operator.test_planner import ROWS
+from tests.unit.operator.planner.test_planner import ROWS
+from tests.unit.operator.planner_cases.fixtures import HEALTHY
 
 
 def rename_reasons(original: JobStatus) -> JobStatus:

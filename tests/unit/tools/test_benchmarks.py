@@ -1,8 +1,9 @@
 """The parts of docs/benchmarks.md, which are made at different times, and the bounds that they give."""
 
 import pytest
-from tools.benchmarks import interval, merged
-from tools.memory_growth import STRETCH_STEPS, growth
+
+from tests.benchmarks.memory_growth import STRETCH_STEPS, growth
+from tests.support.benchmark_report import interval, merged
 
 
 def test_a_part_takes_the_place_of_the_one_with_its_heading() -> None:

@@ -5,11 +5,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
+
 from localcluster.layout import Layout
 from localcluster.output import Failure
+from tests.support import ROOT
 from tools import demo
-
-ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture

@@ -2,10 +2,9 @@
 
 from typing import Any
 
-from tools.failure_table import Injection, Record, table
-from tools.failures import INJECTIONS, add, to_do
-
-from ciuic_api.protocol import Tier
+from ciuic_api.wire.messages import Tier
+from tests.benchmarks.fault_matrix.__main__ import INJECTIONS, add, to_do
+from tests.benchmarks.fault_matrix.report import Injection, Record, table
 
 KILLED: dict[str, Any] = {
     "failure": "kill",

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tools.benchmarks import ROOT
+from tests.support import ROOT
 
 TESTS = """
 from pathlib import Path
@@ -20,7 +20,17 @@ def test_what_has_passed_is_left_out_until_all_have(tmp_path: Path) -> None:
     (tmp_path / "test_both.py").write_text(TESTS)
 
     def run() -> str:
-        command = [sys.executable, "-m", "pytest", "-q", "-p", "resuming", "--rootdir", str(tmp_path), str(tmp_path)]
+        command = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "-p",
+            "tests.support.soak_plugin",
+            "--rootdir",
+            str(tmp_path),
+            str(tmp_path),
+        ]
         environ = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests")])}
         done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
         return done.stdout.splitlines()[-1].partition(" in ")[0]

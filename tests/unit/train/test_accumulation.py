@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.accumulation import Accumulation, micro_steps, rate_factor
-from ciuic_api.learning_rate import learning_rate
-from ciuic_api.training import Training
-from ciuic_cli.curves import plan
+from ciuic_api.training.accumulation import Accumulation, micro_steps, rate_factor
+from ciuic_api.training.learning_rate import learning_rate
+from ciuic_api.training.spec import Training
+from ciuic_cli.views.lr_series import plan
 
 
 def accumulation(**fields: Any) -> Accumulation:

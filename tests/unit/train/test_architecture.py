@@ -2,9 +2,9 @@
 
 import pytest
 
-from ciuic_api.architecture import PRESETS, Model, Preset, Routing
-from ciuic_api.contract import contract
-from ciuic_api.training import Training
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.model import PRESETS, Model, Preset, Routing
+from ciuic_api.training.spec import Training
 
 
 def test_the_largest_has_its_published_size() -> None:

@@ -6,18 +6,18 @@ import zlib
 import msgspec
 import pytest
 
-from ciuic_api.contract import contract
-from ciuic_api.lineage import Attempt, CheckpointId
-from ciuic_api.protocol import Owner
-from ciuic_api.training import Training
-from ciuic_trainer.agent.records import Damaged, read_manifest
-from ciuic_trainer.shared.shard_format import RunMetadata, convert_strictly, parse
-from ciuic_trainer.train.annealing import Annealing
-from ciuic_trainer.train.data import read_manifest as read_data_manifest
-from ciuic_trainer.train.guards import GuardState
-from ciuic_trainer.train.load import LoadState
-from ciuic_trainer.train.mixture import Mixture
-from golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Owner
+from ciuic_trainer.checkpointing.manifest import Damaged, read_manifest
+from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly, parse
+from ciuic_trainer.train.data.dataset import read_manifest as read_data_manifest
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.optim.dynamic_accumulation import LoadState
+from ciuic_trainer.train.optim.guards import GuardState
+from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+from tests.support.golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
 
 MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.json").read_bytes()
 SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}/rank-00000").read_bytes())

@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
-from ciuic_trainer.shared import progress
-from ciuic_trainer.shared.progress import Phase, ProgressWriter
-from ciuic_trainer.train import shards
-from ciuic_trainer.train.data import (
+from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.ipc import progress
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data import sources
+from ciuic_trainer.train.data.dataset import (
     DTYPE,
     FORMAT,
     MANIFEST,
@@ -26,11 +28,9 @@ from ciuic_trainer.train.data import (
     batch,
     read_manifest,
 )
-from ciuic_trainer.train.errors import ConfigurationError
-from ciuic_trainer.train.mixture import Mixture
-from ciuic_trainer.train.order import WINDOW_SHARDS, sample_order
-from ciuic_trainer.train.shards import LocalFiles
-from ciuic_trainer.train.tokenize import Options, tokenize
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import WINDOW_SHARDS, sample_order
+from ciuic_trainer.train.data.sources import LocalFiles
 
 LENGTH = 16
 OPTIONS = Options(vocabulary=300, document_lines=8, held_out_every=10, shard_tokens=5000)
@@ -79,15 +79,15 @@ def test_a_shard_that_the_agent_takes_away_at_that_moment_is_waited_for(
     """It was there for an earlier question, and comes again for this one."""
     for file in folder.iterdir():
         (tmp_path / f"0-{file.name}").symlink_to(file)
-    opened, gone = shards._mapped, [FileNotFoundError()]
+    opened, gone = sources._mapped, [FileNotFoundError()]
 
     def mapped(path: Path) -> Tokens:
         if gone:
             raise gone.pop()
         return opened(path)
 
-    monkeypatch.setattr(shards, "_mapped", mapped)
-    files = shards.BroughtFiles("s3://tokens", 0, tmp_path, "0")
+    monkeypatch.setattr(sources, "_mapped", mapped)
+    files = sources.BroughtFiles("s3://tokens", 0, tmp_path, "0")
     shard = files.manifest.shards[0]
     assert len(files.tokens(shard)) == shard.tokens and not gone
 

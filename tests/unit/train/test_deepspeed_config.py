@@ -5,9 +5,9 @@ from typing import Any
 import pydantic
 import pytest
 
-from ciuic_api.deepspeed_config import REFUSED, ZERO_REFUSED, DeepSpeed
-from ciuic_api.training import Training
-from deepspeed_blocks import FP8_BLOCK, FP16_BLOCK
+from ciuic_api.training.deepspeed_config import REFUSED, ZERO_REFUSED, DeepSpeed
+from ciuic_api.training.spec import Training
+from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 
 
 def resolved(block: dict[str, Any], **fields: Any) -> Training:

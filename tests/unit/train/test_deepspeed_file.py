@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.deepspeed_config import Precision
-from ciuic_api.training import Training
-from ciuic_trainer.shared.rank_env import RankEnv
+from ciuic_api.training.deepspeed_config import Precision
+from ciuic_api.training.spec import Training
+from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.__main__ import read_training
-from ciuic_trainer.train.errors import ConfigurationError
-from deepspeed_blocks import FP8_BLOCK, FP16_BLOCK
+from ciuic_trainer.train.base.errors import ConfigurationError
+from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 
 ENV: Any = RankEnv.__new__(RankEnv)
 

@@ -7,9 +7,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from ciuic_api.guards import Guards
-from ciuic_api.lineage import Skip
-from ciuic_trainer.train.guards import (
+from ciuic_api.training.guards import Guards
+from ciuic_api.wire.lineage import Skip
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.optim.guards import (
     RECENT_STEPS,
     GuardState,
     Start,
@@ -23,8 +25,6 @@ from ciuic_trainer.train.guards import (
     passed,
     with_other_data,
 )
-from ciuic_trainer.train.mixture import Mixture
-from ciuic_trainer.train.order import sample_order
 
 CONFIG = Guards(spike_sigma=6, spike_window_steps=8)
 USUAL = GuardState(losses=(2.0, 2.2) * 4, norms=(0.5, 2.0) * 4)

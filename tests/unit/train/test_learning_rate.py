@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.learning_rate import Adaptive, Band, LearningRate, bands, learning_rate, warmup_steps
-from ciuic_trainer.train.annealing import Annealing, measured_anew, observe
+from ciuic_api.training.learning_rate import Adaptive, Band, LearningRate, bands, learning_rate, warmup_steps
+from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
 
 STEPS = 110
 

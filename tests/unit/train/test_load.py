@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.accumulation import Accumulation, micro_steps
-from ciuic_trainer.train.load import Load, LoadState, after, numbers
+from ciuic_api.training.accumulation import Accumulation, micro_steps
+from ciuic_trainer.train.optim.dynamic_accumulation import Load, LoadState, after, numbers
 
 IDLE, BUSY = Load(40, 50), Load(60, 50)
 FULL, SHORT = Load(40, 19), Load(90, 4)

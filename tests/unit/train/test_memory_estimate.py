@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.memory_estimate import GIB, Room, estimate, fitted, problem, too_large
-from ciuic_api.training import Training
+from ciuic_api.training.memory_estimate import GIB, Room, estimate, fitted, problem, too_large
+from ciuic_api.training.spec import Training
 
 
 def training(**fields: Any) -> Training:

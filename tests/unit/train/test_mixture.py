@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from ciuic_trainer.train.mixture import Mixture
-from ciuic_trainer.train.order import sample_order
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
 
 WEIGHTS = (7, 2, 0, 1)
 START = Mixture(weights=WEIGHTS, taken=(0,) * 4)

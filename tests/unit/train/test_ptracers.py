@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_trainer.shared import ptracers
+from ciuic_trainer.system import ptrace
 
 
 def test_a_rank_and_its_workers_may_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -21,6 +21,6 @@ def test_a_rank_and_its_workers_may_be_read(monkeypatch: pytest.MonkeyPatch) -> 
     in_children: list[Any] = []
     monkeypatch.setattr(ctypes, "CDLL", lambda name: Library())
     monkeypatch.setattr(os, "register_at_fork", lambda *, after_in_child: in_children.append(after_in_child))
-    ptracers.allow()
+    ptrace.allow()
     in_children[0]()
     assert asked == [(0x59616D61, 2**64 - 1)] * 2

@@ -5,10 +5,10 @@ import itertools
 import numpy as np
 import pytest
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_trainer.shared.resharding import PARTITIONED, header, plan
-from ciuic_trainer.shared.shard_format import Head, Shard, ShardIdentity, head, parse
-from shards import BIAS, PADDING, shard
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.resharding import PARTITIONED, header, plan
+from ciuic_trainer.checkpointing.shard_format import Head, Shard, ShardIdentity, head, parse
+from tests.support.shards import BIAS, PADDING, shard
 
 CHECKPOINT = CheckpointId(60, 1)
 SIZES = (1, 2, 3, 4, 7)

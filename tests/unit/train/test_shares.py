@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_api.memory_estimate import divided
+from ciuic_api.training.memory_estimate import divided
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ import pytest
 from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer, models
 
-from ciuic_trainer.train.data import MANIFEST, TOKENIZER, Manifest, Split
-from ciuic_trainer.train.errors import ConfigurationError
-from ciuic_trainer.train.tokenize import END_TOKEN, Options, main, tokenize
+from ciuic_trainer.commands.tokenize import END_TOKEN, Options, main, tokenize
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 
 OPTIONS = Options(vocabulary=300, document_lines=1, held_out_every=4)
 TEXTS = [f"the {n}th of these\nhas two lines" for n in range(12)]

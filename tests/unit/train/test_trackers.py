@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training import LogFiles
-from ciuic_trainer.train import parts
-from ciuic_trainer.train.errors import ConfigurationError
-from ciuic_trainer.train.event_files import EventFile, crc32c
-from ciuic_trainer.train.log import Log
-from ciuic_trainer.train.parts import Parts
-from ciuic_trainer.train.trackers import numbers, open_trackers
+from ciuic_api.training.spec import LogFiles
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.metrics import rotating_file
+from ciuic_trainer.train.metrics.log import Log
+from ciuic_trainer.train.metrics.rotating_file import Parts
+from ciuic_trainer.train.metrics.tensorboard import EventFile, crc32c
+from ciuic_trainer.train.metrics.trackers import numbers, open_trackers
 
 
 def test_only_numbers_make_curves() -> None:
@@ -60,7 +60,7 @@ def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, m
 
 def test_a_disk_that_has_room_again_gets_all_that_follows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing of the line for which there was none: a torn one would end the file for who reads it."""
-    monkeypatch.setattr(parts, "PART_BYTES", 6)
+    monkeypatch.setattr(rotating_file, "PART_BYTES", 6)
     lines = Parts(tmp_path, lambda number: f"{number}", b"<")
     lines.write(b"one\n")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)

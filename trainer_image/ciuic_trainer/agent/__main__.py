@@ -8,9 +8,9 @@ if __name__ == "__main__":
     # First of all: the kernel drops a signal for which process 1 has no handler, and the imports take a second or more.
     signal.signal(signal.SIGTERM, lambda number, _: asked_to_end.append(number))
 
-    from .beginning import begin
+    from .bootstrap import begin
 
     beginning = begin(os.environ.copy())
-    from .serving import main
+    from .main import main
 
     main(beginning, asked_to_end)

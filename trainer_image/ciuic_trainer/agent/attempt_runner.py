@@ -5,25 +5,26 @@ import time
 from concurrent.futures import Executor
 from pathlib import Path
 
-from ciuic_api.agent_config import CACHE_ENV
-from ciuic_api.protocol import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
-from ciuic_trainer.shared import messages
+from ciuic_api.wire.agent_config import CACHE_ENV
+from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
+from ciuic_trainer.agent.data.cache import ShardCache
+from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.agent.diagnostics.recorder import Witness
+from ciuic_trainer.agent.health.gpu import GpuWatch
+from ciuic_trainer.agent.ranks.group import LocalRanks
+from ciuic_trainer.agent.util.attempt_marker import Marker
+from ciuic_trainer.agent.util.threads import Wakeup
+from ciuic_trainer.ipc import messages
+from ciuic_trainer.storage.s3 import Store
 
-from . import shared_memory, supervisor
-from .beginning import Beginning
+from . import supervisor
+from .bootstrap import Beginning
 from .checkpoint_coordinator import CheckpointCoordinator
-from .gpu_watch import GpuWatch
-from .local_ranks import LocalRanks
 from .log_upload import LogUpload
-from .marker import Marker
-from .off_loop import Wakeup
 from .pod_state import PodState
-from .preload import Preload
+from .ranks import shm_cleanup
 from .readiness import Readiness
-from .shard_cache import ShardCache
-from .store import Store
 from .supervisor import Effect, Facts
-from .witness import Witness
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +158,7 @@ class AttemptRunner:
             return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
 
         self.ranks.begin()
-        shared_memory.clear()
+        shm_cleanup.clear()
         self.gpus.begin()
         self._checkpoints.begin_attempt()
         self._start_failure = None

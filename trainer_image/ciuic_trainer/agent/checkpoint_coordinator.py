@@ -6,20 +6,21 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic_api.protocol import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, Tier, UploadState
+from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, Tier, UploadState
+from ciuic_trainer.agent.checkpoints.restorer import Restoring
+from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.agent.checkpoints.upload_context import Orders
+from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.agent.peers.client import read_shard
+from ciuic_trainer.agent.peers.heartbeat import Neighbours
+from ciuic_trainer.agent.peers.replicator import Copies
+from ciuic_trainer.agent.util.threads import Wakeup, in_thread
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.s3 import Refused, Store
 
-from . import memory, neighbours_identity
-from .neighbours import Neighbours
-from .neighbours_copies import Copies
-from .neighbours_reading import read_shard
-from .off_loop import Wakeup, in_thread
-from .orders import Orders
+from .checkpoints import pod_tier
+from .peers import tls
 from .pod_state import PodState
-from .restoring import Restoring
-from .run_store import RunStore
-from .run_watch import RunWatch
-from .store import Refused, Store
-from .uploads import Uploads
 
 SCAN_INTERVAL_SECONDS = 2.0
 """Slot 0 scans the run at this interval while an attempt is waiting to start."""
@@ -40,7 +41,7 @@ class CheckpointCoordinator:
         self.scanner = RunWatch(pod.config, pod.boot_id, self.store, store_error)
         self.restorer = Restoring(self.store, threads, on_change)
         self.replicator = Copies(pod.config, pod.launch)
-        self.peers = Neighbours(neighbours_identity.make(), pod.launch.address, self.replicator)
+        self.peers = Neighbours(tls.make(), pod.launch.address, self.replicator)
         self._uploader: Uploads | None = None
         if self.store is not None:
             self._uploader = Uploads(
@@ -86,7 +87,7 @@ class CheckpointCoordinator:
         self._lineage_attempt = directive.attempt
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
-        memory.discard_dead_branches(self._pod.get_tiers(), directive)
+        pod_tier.discard_dead_branches(self._pod.get_tiers(), directive)
         self.replicator.begin(directive)
 
     def start_restore(self, directive: Directive) -> None:

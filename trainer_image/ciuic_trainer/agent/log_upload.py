@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO
 
-from .store import Store
+from ciuic_trainer.storage.s3 import Store
 
 logger = logging.getLogger(__name__)
 

@@ -3,12 +3,12 @@
 import uuid
 from dataclasses import dataclass, field
 
-from ciuic_api.agent_config import AgentConfig
 from ciuic_api.names import SPARE
-from ciuic_api.protocol import Directive
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.messages import Directive
+from ciuic_trainer.agent.checkpoints.pod_tier import Tiers
+from ciuic_trainer.agent.ranks.launch import Launch
 
-from .launch import Launch
-from .memory import Tiers
 from .supervisor import Local
 
 

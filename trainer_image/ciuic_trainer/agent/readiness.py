@@ -5,11 +5,12 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Executor
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import Preflight, PreflightProblem
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Preflight, PreflightProblem
+from ciuic_trainer.agent.util.threads import in_thread
 
-from . import memory, preflight
-from .off_loop import in_thread
+from .checkpoints import pod_tier
+from .health import preflight
 
 logger = logging.getLogger(__name__)
 
@@ -29,15 +30,15 @@ class Readiness:
         self.checked: Preflight | None = None
         """None while it is not known: the attempt is ready when both are."""
 
-    def begin(self, tiers: memory.Tiers, wanted: Callable[[], bool]) -> None:
+    def begin(self, tiers: pod_tier.Tiers, wanted: Callable[[], bool]) -> None:
         """For another attempt: what was found for the one before counts no more."""
         self.verified, self.checked = (), None
         if self._task is not None:
             self._task.cancel()
         self._task = asyncio.create_task(self._check(tiers, wanted))
 
-    async def _check(self, tiers: memory.Tiers, wanted: Callable[[], bool]) -> None:
-        verified = await in_thread(self._threads, lambda: memory.verified(tiers))
+    async def _check(self, tiers: pod_tier.Tiers, wanted: Callable[[], bool]) -> None:
+        verified = await in_thread(self._threads, lambda: pod_tier.verified(tiers))
         if isinstance(verified, Exception):
             logger.error("verifying the in-memory checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()

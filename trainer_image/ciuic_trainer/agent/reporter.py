@@ -3,14 +3,14 @@
 import os
 import time
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import AgentState, Report
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AgentState, Report
+from ciuic_trainer.agent.health.resource_pressure import ShortageWatch
 
-from . import memory
 from .attempt_runner import AttemptRunner
 from .checkpoint_coordinator import CheckpointCoordinator
+from .checkpoints import pod_tier
 from .pod_state import PodState
-from .shortages import ShortageWatch
 
 
 class Reporter:
@@ -95,7 +95,7 @@ class Reporter:
         if self._pod.local.state is AgentState.QUIESCED and readiness.checked is not None:
             return readiness.verified
         # An empty list while verification is still running would make the checkpoints look lost.
-        return memory.held(self._pod.get_tiers())
+        return pod_tier.held(self._pod.get_tiers())
 
     def _are_uploads_done(self) -> bool:
         if self._runner.ranks.processes.alive():

@@ -8,19 +8,19 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from ciuic_api.names import SPARE
-from ciuic_api.protocol import STOPPED_EXIT_CODE, Directive
-from ciuic_trainer.shared import messages
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
+from ciuic_trainer.agent.health.resource_pressure import ShortageWatch
+from ciuic_trainer.agent.ranks.reporting import Start
+from ciuic_trainer.agent.util.attempt_marker import Marker
+from ciuic_trainer.agent.util.threads import Wakeup
+from ciuic_trainer.ipc import messages
 
 from . import supervisor
 from .attempt_runner import AttemptRunner
-from .beginning import Beginning
+from .bootstrap import Beginning
 from .checkpoint_coordinator import CheckpointCoordinator
-from .marker import Marker
-from .off_loop import Wakeup
 from .pod_state import PodState
 from .reporter import Reporter
-from .reporting import Start
-from .shortages import ShortageWatch
 
 logger = logging.getLogger(__name__)
 

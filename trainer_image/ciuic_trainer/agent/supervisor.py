@@ -7,8 +7,8 @@ most once in a pod's life, also when the agent itself was restarted in between (
 
 from dataclasses import dataclass, replace
 
-from ciuic_api.lineage import CheckpointId
-from ciuic_api.protocol import TERMINATED_EXIT_CODE, AgentState, Directive
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 RANKS_GONE_SECONDS = 60.0
 """After KILL nothing of the ranks may be left for longer than this; otherwise the pod is of no use any more. Hundreds of GiB take

@@ -4,7 +4,7 @@
 
 training.json is a `spec.training`. By hand there is no agent: nobody reads the progress, and no checkpoints are made.
 
-Exit codes: 0 all steps are done; 75 (ciuic_api.protocol.STOPPED_EXIT_CODE) stopped as asked by SIGTERM, with a last
+Exit codes: 0 all steps are done; 75 (ciuic_api.wire.messages.STOPPED_EXIT_CODE) stopped as asked by SIGTERM, with a last
 checkpoint; 76 another rank's checkpoint shard is damaged; 1 anything else, with one sentence or a traceback on stderr.
 SIGTERM ends the current step on all ranks.
 """
@@ -21,15 +21,15 @@ from typing import Any, NoReturn
 
 import pydantic
 
-from ciuic_api import deepspeed_config
-from ciuic_api.deepspeed_config import DeepSpeed
-from ciuic_api.protocol import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
-from ciuic_api.training import Training
-from ciuic_trainer.shared import chaos, collectives, progress, ptracers, rank_env
-from ciuic_trainer.shared.messages import FATAL_ERROR_PREFIX, RollbackAsked, Sender
-from ciuic_trainer.shared.rank_env import RankEnv, RankEnvError
-
-from .errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
+from ciuic_api.training import deepspeed_config
+from ciuic_api.training.deepspeed_config import DeepSpeed
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, rank_env
+from ciuic_trainer.ipc.messages import FATAL_ERROR_PREFIX, RollbackAsked, Sender
+from ciuic_trainer.ipc.rank_env import RankEnv, RankEnvError
+from ciuic_trainer.system import ptrace
+from ciuic_trainer.train.base.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
 
 FAILED_EXIT_CODE = 1
 
@@ -50,14 +50,14 @@ class StopRequest:
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     stop_requested = StopRequest()  # before the imports that take seconds
-    ptracers.allow()
-    collectives.answer(environ)
-    chaos.arm(environ)
+    ptrace.allow()
+    flight_recorder.answer(environ)
+    fault_injection.arm(environ)
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
             env = RankEnv.from_environ(environ) if rank_env.ATTEMPT in environ else by_hand(environ, Path(scratch))
             training = read_training(env, arguments)
-            from .loop import train
+            from .trainer import train
 
             try:
                 return 0 if train(env, training, stop_requested) else STOPPED_EXIT_CODE

@@ -10,12 +10,11 @@ import statistics
 import torch
 import torch.distributed
 
-from ciuic_api.training import Training
-
-from .deepspeed_adapter import Engine
-from .device import Device
-from .model import token_losses
-from .own_work import OwnWork
+from ciuic_api.training.spec import Training
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.engine.adapter import Engine
+from ciuic_trainer.train.metrics.compute_timer import OwnWork
+from ciuic_trainer.train.model.build import token_losses
 
 STEADY = 16
 """Speeds are told apart by sixteenths of the highest: alike devices that were measured get alike shares."""

@@ -8,19 +8,18 @@ from dataclasses import dataclass
 import torch
 import torch.distributed
 
-from ciuic_api.training import Training
-from ciuic_trainer.shared.progress import ProgressWriter
-from ciuic_trainer.shared.rank_env import RankEnv
-
-from .data import TokenSplit, batch
-from .deepspeed_adapter import Engine
-from .device import Device
-from .expert_balance import ExpertBalance, ExpertLoad
-from .guards import Verdict
-from .model import token_losses
-from .norm_gate import NormGate
-from .order import SampleOrder
-from .own_work import OwnWork
+from ciuic_api.training.spec import Training
+from ciuic_trainer.ipc.progress import ProgressWriter
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.dataset import TokenSplit, batch
+from ciuic_trainer.train.data.sampler import SampleOrder
+from ciuic_trainer.train.engine.adapter import Engine
+from ciuic_trainer.train.metrics.compute_timer import OwnWork
+from ciuic_trainer.train.model.build import token_losses
+from ciuic_trainer.train.model.moe_balance import ExpertBalance, ExpertLoad
+from ciuic_trainer.train.optim.guards import Verdict
+from ciuic_trainer.train.optim.step_hook import NormGate
 
 Judge = Callable[[float, float], Verdict]
 """Of loss and norm of the gradient."""

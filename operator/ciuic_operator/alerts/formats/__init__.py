@@ -4,11 +4,12 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import NamedTuple
 
-from ...receivers import ReceiverType
-from ..model import Message
-from ..secrecy import Secrets
+from ciuic_operator.alerts.model import Message
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.core.receivers import ReceiverType
+
 from . import alertmanager, dingtalk, feishu, slack, webhook, wecom
-from .wire import Answer, Outgoing, Verdict
+from .http import Answer, Outgoing, Verdict
 
 
 class Format(NamedTuple):

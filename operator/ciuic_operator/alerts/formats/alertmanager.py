@@ -5,11 +5,12 @@ from datetime import datetime, timedelta
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
-from ..model import Alert, Message, Severity
-from ..secrecy import Secrets
-from ..words import told
-from .layout import WORDS, plain
-from .wire import Answer, Outgoing, Verdict, as_json, judge_status
+from ciuic_operator.alerts.model import Alert, Message, Severity
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.alerts.render import told
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_status
+from .truncation import WORDS, plain
 
 PATH = "/api/v2/alerts"
 UNTIL_OVER = timedelta(hours=24)

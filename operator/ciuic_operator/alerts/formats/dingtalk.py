@@ -6,11 +6,12 @@ import hmac
 from datetime import datetime
 from urllib.parse import urlencode
 
-from ..model import Message
-from ..secrecy import Secrets
-from ..words import Told
-from .layout import Content, as_code, fitted, plain, rows
-from .wire import Answer, Outgoing, Verdict, as_json, judge_code
+from ciuic_operator.alerts.model import Message
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.alerts.render import Told
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_code
+from .truncation import Content, as_code, fitted, plain, rows
 
 LIMIT_BYTES = 18_000
 """The whole body may have 20,000."""

@@ -9,10 +9,11 @@ import hmac
 from datetime import datetime
 from typing import Any
 
-from ..model import Message
-from ..secrecy import Secrets
-from .layout import Content, defang, fitted, one_line, rows
-from .wire import Answer, Outgoing, Verdict, as_json, judge_code
+from ciuic_operator.alerts.model import Message
+from ciuic_operator.alerts.redaction import Secrets
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_code
+from .truncation import Content, defang, fitted, one_line, rows
 
 LIMIT_BYTES = 18_000
 """The whole body may have 20 KB."""

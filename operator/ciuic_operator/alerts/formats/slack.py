@@ -3,11 +3,12 @@
 from datetime import datetime
 from typing import Any
 
-from ..model import Message, Severity
-from ..secrecy import Secrets
-from ..words import Told
-from .layout import Content, defang, fitted, one_line, rows
-from .wire import Answer, Outgoing, Verdict, as_json, judge_status
+from ciuic_operator.alerts.model import Message, Severity
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.alerts.render import Told
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_status
+from .truncation import Content, defang, fitted, one_line, rows
 
 SECTION_CHARACTERS = 3000
 SECTIONS = 45

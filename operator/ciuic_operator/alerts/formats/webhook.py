@@ -5,11 +5,12 @@ import hmac
 from datetime import datetime
 from typing import Any
 
-from ..model import Alert, Message
-from ..secrecy import Secrets
-from ..words import Words, told
-from .layout import WORDS
-from .wire import Answer, Outgoing, Verdict, as_json, judge_status
+from ciuic_operator.alerts.model import Alert, Message
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.alerts.render import Words, told
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_status
+from .truncation import WORDS
 
 VERSION = 1
 

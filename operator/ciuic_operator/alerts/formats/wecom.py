@@ -2,11 +2,12 @@
 
 from datetime import datetime
 
-from ..model import Message, Severity
-from ..secrecy import Secrets
-from ..words import Told
-from .layout import Content, as_code, fitted, plain, rows
-from .wire import Answer, Outgoing, Verdict, as_json, judge_code
+from ciuic_operator.alerts.model import Message, Severity
+from ciuic_operator.alerts.redaction import Secrets
+from ciuic_operator.alerts.render import Told
+
+from .http import Answer, Outgoing, Verdict, as_json, judge_code
+from .truncation import Content, as_code, fitted, plain, rows
 
 LIMIT_BYTES = 4096
 COLOURS = {Severity.CRITICAL: "warning", Severity.WARNING: "warning", Severity.INFO: "info"}

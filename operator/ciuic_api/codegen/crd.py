@@ -1,0 +1,138 @@
+"""The CustomResourceDefinition, generated from the models. Run as `python -m ciuic_api.codegen.crd` by `make gen`.
+
+pydantic's JSON schema is turned into the structural form that Kubernetes asks for: references inlined, `anyOf` with
+null dropped, titles removed, descriptions kept.
+"""
+
+import json
+from typing import Any
+
+from pydantic.json_schema import GenerateJsonSchema
+
+from ciuic_api import GROUP, KIND, PLURAL, VERSION
+from ciuic_api.names import MAX_JOB_NAME
+from ciuic_api.schema import cel
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.mutability import TRANSITIONS
+from ciuic_api.status.job import JobStatus
+
+INT_OR_STRING = "x-kubernetes-int-or-string"
+KEPT = ("type", "description", "default", "enum", "pattern", "required", "format")
+BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
+NUMERIC_BOUNDS = ("minimum", "maximum")
+"""These are left out of the CRD, where a CEL rule enforces the same range with a more helpful message."""
+EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING)
+
+COLUMNS = (
+    ("State", "string", ".status.state", 0),
+    ("Reason", "string", ".status.reason", 0),
+    ("Ready", "string", ".status.ready", 0),
+    ("Restarts", "integer", ".status.restarts.total", 0),
+    ("Step", "integer", ".status.step", 0),
+    ("Age", "date", ".metadata.creationTimestamp", 0),
+    ("Loss", "string", ".status.loss", 1),
+    ("Tokens/s", "integer", ".status.tokensPerSecond", 1),
+    ("Message", "string", ".status.message", 1),
+)
+
+
+def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
+    """One schema node as Kubernetes wants it. `definitions` are the schema's $defs."""
+    if "$ref" in node:
+        target = definitions[node["$ref"].rsplit("/", 1)[1]]
+        node = {**target, **{key: value for key, value in node.items() if key != "$ref"}}
+    if "anyOf" in node and INT_OR_STRING not in node:
+        (chosen,) = [option for option in node["anyOf"] if option.get("type") != "null"]
+        node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "anyOf"}}
+    if "allOf" in node:
+        (chosen,) = node["allOf"]
+        node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "allOf"}}
+    result: dict[str, Any] = {key: node[key] for key in (*KEPT, *BOUNDS, *NUMERIC_BOUNDS, *EXTENSIONS) if key in node}
+    if isinstance(default := result.get("default"), dict):
+        # The server fills {} from the defaults of its fields, but checks the default against the object's rules before.
+        ruled = "x-kubernetes-validations" in result
+        result["default"] = {k: v for k, v in default.items() if v is not None} if ruled else {}
+    if result.get("default", 0) is None:
+        del result["default"]
+    if isinstance(result.get("additionalProperties"), bool):
+        del result["additionalProperties"]  # what is not listed is unknown, or preserved as the extension says
+    if "description" in result:
+        result["description"] = " ".join(result["description"].split())
+    if "properties" in node:
+        result["properties"] = {name: structural(child, definitions) for name, child in node["properties"].items()}
+    if "items" in node:
+        result["items"] = structural(node["items"], definitions)
+    return result
+
+
+def model_schema(model: type[JobSpec] | type[JobStatus]) -> dict[str, Any]:
+    raw = model.model_json_schema(by_alias=True, mode="validation", schema_generator=GenerateJsonSchema)
+    return structural(raw, raw.get("$defs", {}))
+
+
+def remove_keywords(node: dict[str, Any], *keywords: str) -> dict[str, Any]:
+    """Return a copy of a schema without the given keywords at any level."""
+    result = {key: value for key, value in node.items() if key not in keywords}
+    if "properties" in result:
+        result["properties"] = {name: remove_keywords(child, *keywords) for name, child in result["properties"].items()}
+    if "items" in result:
+        result["items"] = remove_keywords(result["items"], *keywords)
+    return result
+
+
+def custom_resource_definition() -> dict[str, Any]:
+    name_rule = cel(
+        f"self.metadata.name.size() <= {MAX_JOB_NAME}",
+        f"metadata.name must not be longer than {MAX_JOB_NAME} characters: pod names are made from it; shorten it",
+        ".metadata.name",
+    )
+    schema = {
+        "type": "object",
+        "required": ["spec"],
+        "properties": {
+            "apiVersion": {"type": "string"},
+            "kind": {"type": "string"},
+            "metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 253}}},
+            "spec": remove_keywords(model_schema(JobSpec), *NUMERIC_BOUNDS),
+            # Only the operator writes the status, so the API server must not fill in defaults.
+            "status": remove_keywords(model_schema(JobStatus), "default"),
+        },
+        "x-kubernetes-validations": [name_rule, *TRANSITIONS],
+    }
+    version = {
+        "name": VERSION,
+        "served": True,
+        "storage": True,
+        "subresources": {"status": {}},
+        "additionalPrinterColumns": [
+            {"name": name, "type": kind, "jsonPath": path, **({"priority": priority} if priority else {})}
+            for name, kind, path, priority in COLUMNS
+        ],
+        "schema": {"openAPIV3Schema": schema},
+    }
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{PLURAL}.{GROUP}"},
+        "spec": {
+            "group": GROUP,
+            "names": {
+                "kind": KIND,
+                "listKind": f"{KIND}List",
+                "plural": PLURAL,
+                "singular": KIND.lower(),
+                "shortNames": ["dsj"],
+                "categories": ["all", "training"],
+            },
+            "scope": "Namespaced",
+            "versions": [version],
+        },
+    }
+
+
+def main() -> None:
+    print(json.dumps(custom_resource_definition(), indent=1, ensure_ascii=False))
+
+
+if __name__ == "__main__":
+    main()

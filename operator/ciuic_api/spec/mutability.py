@@ -1,0 +1,86 @@
+"""Which fields of a job may change, and when: the rules that compare a job with what it was. Used by `crd` and `docs`."""
+
+from ciuic_api.schema import cel
+from ciuic_api.training.spec import FIXED_FIELDS, Training
+
+_HAS_NO_PODS = (
+    "has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended'"
+    " || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec')"
+)
+"""A rejected job has no pods, like a suspended one, so the user can correct it and apply it again."""
+
+
+def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
+    """A transition rule for one field, written at the root so that removing and adding again is seen as well."""
+    owner = dotted.rpartition(".")[0]
+    present = {}
+    for side in ("self", "oldSelf"):
+        has = f"has({side}.spec.{dotted})"
+        present[side] = f"(has({side}.spec.{owner}) && {has})" if owner else has
+    rule = (
+        f"{present['self']} == {present['oldSelf']}"
+        f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
+    )
+    if while_suspended:
+        rule = f"({rule}) || ({_HAS_NO_PODS})"
+        message = (
+            f"{dotted} may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or, when the job is"
+            " over, delete it and apply it again (it resumes from its checkpoints)"
+        )
+    else:
+        message = f"{dotted} can not be changed; delete the job and apply it again {_afterwards(dotted)}"
+    return cel(rule, message, field_path=".spec")
+
+
+def _same_data() -> dict[str, str]:
+    """The paths stay; weights of sources may change."""
+    paths = [
+        f"(!has({side}.spec.training) ? [] : has({side}.spec.training.data.sources)"
+        f" ? {side}.spec.training.data.sources.map(s, s.path) : [{side}.spec.training.data.path])"
+        for side in ("self", "oldSelf")
+    ]
+    message = f"training.data can not be changed; delete the job and apply it again {_afterwards(DATA)}"
+    return cel(" == ".join(paths), message, field_path=".spec")
+
+
+def _afterwards(dotted: str) -> str:
+    if dotted == DATA:
+        return "with another checkpoint.run, unless the same data has only moved"
+    if dotted in NOT_RESUMED:
+        return "with another checkpoint.run: checkpoints fit one model, data and seed"
+    if dotted in ("checkpoint.path", "checkpoint.run"):
+        return "(it goes on from what it finds there, or starts at step 0)"
+    return "(it resumes from its checkpoints)"
+
+
+DATA = "training.data.path"
+NOT_RESUMED = tuple(f"training.{name}" for name in FIXED_FIELDS)
+"""Checkpoints of a training with another value do not fit: `ciuic_api.training.compatibility`."""
+
+FIXED = (
+    *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
+    *(DATA, *(f"training.{name}" for name in FIXED_FIELDS)),
+    *(f"checkpoint.{name}" for name in ("path", "run", "resume", "secretName", "s3", "memory")),
+)
+"""Never change in a job's life."""
+
+WHILE_SUSPENDED = (
+    *("image", "podTemplate", "checkpoint.every"),
+    *(
+        f"training.{name}"
+        for field, info in Training.model_fields.items()
+        if (name := info.alias or field) not in FIXED_FIELDS
+    ),
+)
+"""Change only while the job is suspended. What is in neither list changes at any time."""
+
+TRANSITIONS = (
+    cel(
+        "has(self.spec.training) == has(oldSelf.spec.training)",
+        "training can not be added or removed; delete the job and apply another",
+        ".spec",
+    ),
+    _same_data(),
+    *(_unchanged(dotted) for dotted in FIXED if dotted != DATA),
+    *(_unchanged(dotted, while_suspended=True) for dotted in WHILE_SUSPENDED),
+)

@@ -1,0 +1,1 @@
+"""Settings of rank pods and validation of the pod template."""

@@ -1,0 +1,90 @@
+"""`spec.podTemplate`: what of it the API server reads and refuses. Part of `job`."""
+
+from typing import Any
+
+from ciuic_api.names import CONTAINER, PROTOCOL_ENV
+from ciuic_api.schema import cel
+
+_MAP: dict[str, Any] = {
+    "type": "object",
+    "maxProperties": 64,
+    "additionalProperties": {"type": "string", "maxLength": 4096},
+}
+_ENV_ITEM: dict[str, Any] = {
+    "type": "object",
+    "properties": {"name": {"type": "string", "maxLength": 256}},
+    "required": ["name"],
+    "x-kubernetes-preserve-unknown-fields": True,
+}
+_WORDS: dict[str, Any] = {"type": "array", "maxItems": 256, "items": {"type": "string", "maxLength": 65536}}
+_CONTAINER: dict[str, Any] = {
+    "type": "object",
+    "properties": {
+        "name": {"type": "string", "maxLength": 63},
+        "image": {"type": "string", "maxLength": 1024},
+        "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM},
+        "command": _WORDS,
+        "args": _WORDS,
+    },
+    "required": ["name"],
+    "x-kubernetes-preserve-unknown-fields": True,
+}
+_POD_SPEC: dict[str, Any] = {
+    "type": "object",
+    "properties": {
+        "hostPID": {"type": "boolean"},
+        "shareProcessNamespace": {"type": "boolean"},
+        "restartPolicy": {"type": "string", "maxLength": 16},
+        "terminationGracePeriodSeconds": {"type": "integer"},
+        "containers": {"type": "array", "maxItems": 16, "items": _CONTAINER},
+    },
+    "x-kubernetes-preserve-unknown-fields": True,
+}
+_PROTOCOL_NAMES = ", ".join(f"'{name}'" for name in PROTOCOL_ENV)
+POD_TEMPLATE_SCHEMA: dict[str, Any] = {
+    "type": "object",
+    "description": "Refines the rank pods: metadata and pod spec are merged over what the operator builds. The container"
+    " `trainer` is the one that trains; env given here wins, except names that the protocol owns."
+    " Steps longer than 30 s need a longer terminationGracePeriodSeconds, of which ranks have half for the step they are in"
+    " and a last checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your own"
+    " toleration for that taint. The memory tier is added to the memory request and limit; if you set neither, the pod"
+    " requests the size of the memory tier.",
+    "properties": {
+        "metadata": {"type": "object", "properties": {"labels": _MAP, "annotations": _MAP}},
+        "spec": _POD_SPEC,
+    },
+    "x-kubernetes-validations": [
+        cel(
+            "!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID",
+            "podTemplate.spec.hostPID must not be true: the agent must be process 1 of its pod; remove it",
+        ),
+        cel(
+            "!has(self.spec) || !has(self.spec.shareProcessNamespace) || !self.spec.shareProcessNamespace",
+            "podTemplate.spec.shareProcessNamespace must not be true: the agent must be process 1; remove it",
+        ),
+        cel(
+            "!has(self.spec) || !has(self.spec.restartPolicy)",
+            "podTemplate.spec.restartPolicy is set by the operator; remove it",
+        ),
+        cel(
+            "!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) ||"
+            f" c.env.all(e, !(e.name in [{_PROTOCOL_NAMES}])))",
+            "podTemplate.spec.containers[].env must not set a name that the operator owns"
+            f" ({', '.join(PROTOCOL_ENV)}); remove it",
+        ),
+        cel(
+            f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != '{CONTAINER}' ||"
+            " (!has(c.command) && !has(c.args)))",
+            f"podTemplate.spec.containers[] gives {CONTAINER} a command, which would take the place of the agent; write it"
+            " as spec.command, beside podTemplate",
+        ),
+        cel(
+            f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name == '{CONTAINER}' ||"
+            " has(c.image))",
+            f"podTemplate.spec.containers[] holds a container that is not {CONTAINER} and has no image;"
+            f" name it {CONTAINER} to refine the container that trains, else give it an image",
+        ),
+    ],
+}
+"""Hand-written, because CEL cannot look into x-kubernetes-preserve-unknown-fields: what a rule reads is declared here, and
+what the operator counts with."""

@@ -1,0 +1,87 @@
+"""Checks of a job spec that the CRD schema cannot express. The operator and the CLI apply the same checks."""
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+from ciuic_api.spec.pod.validation import find_template_errors, find_trainer_container
+from ciuic_api.training.spec import DATA_REQUIRED
+
+from .job import JobSpec
+
+MAX_SPEC_BYTES = 96 * 1024
+"""Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
+MAX_SPEC_VALUES = 8192
+"""This leaves room for 4,096 rank weights. A decoded value can take 25 times as much memory as its JSON text."""
+MAX_SPEC_DEPTH = 32
+MAX_TOTAL_POD_BYTES = 128 * 1024**2
+"""The limit for the size of a spec times its number of nodes."""
+MAX_REPORTED_ERRORS = 4
+
+_SIZE_REMEDY = "move large content to a ConfigMap or into the image"
+
+
+def find_size_error(raw_spec: Any) -> str | None:
+    """Return an error message if an unparsed spec is too large or too deeply nested, otherwise None.
+
+    The check stops at the first exceeded limit and does not recurse, so it is safe to call on any input.
+    """
+    if not isinstance(raw_spec, dict):
+        return None
+    pending = [(f"spec.{key}", value, 1) for key, value in raw_spec.items()]
+    values_by_field: Counter[str] = Counter()
+    bytes_by_field: Counter[str] = Counter()
+    while pending:
+        field, value, depth = pending.pop()
+        if depth > MAX_SPEC_DEPTH:
+            return f"{field} is nested more than {MAX_SPEC_DEPTH} levels deep; remove the nested content"
+        if not isinstance(value, dict | list):
+            bytes_by_field[field] += _count_text_bytes(value)
+            continue
+        values_by_field[field] += len(value)
+        if values_by_field.total() > MAX_SPEC_VALUES:
+            largest, _ = values_by_field.most_common(1)[0]
+            return f"{largest} is too large: a spec can have at most {MAX_SPEC_VALUES} values; {_SIZE_REMEDY}"
+        children: Iterable[Any] = value
+        if isinstance(value, dict):
+            bytes_by_field[field] += sum(map(_count_text_bytes, value))
+            children = value.values()
+        pending.extend((field, child, depth + 1) for child in children)
+    if bytes_by_field.total() > MAX_SPEC_BYTES:
+        largest, size = bytes_by_field.most_common(1)[0]
+        return f"{largest} has {size // 1024} KiB, and the whole spec can have at most {MAX_SPEC_BYTES // 1024} KiB; {_SIZE_REMEDY}"
+    return None
+
+
+def find_pod_errors(spec: JobSpec) -> list[str]:
+    """Return the first few errors that prevent creating pods from a spec that has passed `find_size_error`."""
+    template = spec.pod_template or {}
+    if errors := list(islice(find_template_errors(template), MAX_REPORTED_ERRORS)):
+        return errors
+    template_image = find_trainer_container(template).get("image")
+    if spec.image and template_image not in (None, spec.image):
+        errors.append(
+            f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image}; remove one of them"
+        )
+    # Settings that can change at any time are not copied into pods, and must not block replacing a pod.
+    spec_bytes = len(spec.model_dump_json(exclude_none=True, exclude={"watchdog", "alerts", "run_policy"}).encode())
+    if spec_bytes * spec.nodes > MAX_TOTAL_POD_BYTES:
+        errors.append(
+            f"spec has {spec_bytes // 1024} KiB, and a job with {spec.nodes} nodes can have at most"
+            f" {MAX_TOTAL_POD_BYTES // spec.nodes // 1024} KiB; {_SIZE_REMEDY}"
+        )
+    return errors
+
+
+def find_setting_errors(spec: JobSpec) -> list[str]:
+    """Return the errors that prevent a job from starting, but that do not stop a job that has already started."""
+    rules = spec.watchdog.log_rules if spec.watchdog else ()
+    errors = [f"{rule.mistake}; change it and apply the job again" for rule in rules if rule.mistake]
+    if spec.training is not None and spec.training.lacks_data():
+        errors.append(DATA_REQUIRED)
+    return errors
+
+
+def _count_text_bytes(scalar: object) -> int:
+    return len(str(scalar).encode(errors="replace"))

@@ -1,0 +1,114 @@
+"""The compatibility key: the settings that must be equal for a job to resume from a checkpoint, as one line of JSON.
+
+The key is a storage format. Its names follow Hugging Face's config.json and must not change when API fields are renamed. Write a
+new setting into the key only if it differs from its default, so that existing checkpoints stay valid. The data is not part of the
+key: the trainer compares it by digest.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:  # The agent must not import pydantic.
+    from .model import Architecture, Model
+    from .spec import Training
+
+KEY_VERSION = 1
+_MAX_DIFFERENCES = 3
+_MAX_VALUE_CHARACTERS = 60
+_MAX_PATH_CHARACTERS = 200
+_UNSET = object()
+
+
+def contract(training: "Training") -> str:
+    """Return the compatibility key of a job. It does not depend on the world size."""
+    key = {
+        "version": KEY_VERSION,
+        "model": _encode_model(training.model),
+        "sequence_length": training.sequence_length,
+        "seed": training.seed,
+    }
+    return json.dumps(key, sort_keys=True, separators=(",", ":"))
+
+
+def difference(stored_key: str, job_key: str) -> str:
+    """Describe the first settings in which two keys differ. Return an empty string if they are compatible."""
+    if stored_key == job_key:
+        return ""
+    try:
+        stored, current = (dict(_flatten(parse_key(key))) for key in (stored_key, job_key))
+    except ValueError as error:
+        return str(error)
+    messages = []
+    for name in sorted({*stored, *current}):
+        old, new = stored.get(name, _UNSET), current.get(name, _UNSET)
+        if old != new:
+            messages.append(f"{name} is {_format_value(old)} in the checkpoint and {_format_value(new)} in this job")
+    if len(messages) > _MAX_DIFFERENCES:
+        messages[_MAX_DIFFERENCES:] = [f"and {len(messages) - _MAX_DIFFERENCES} more"]
+    return "; ".join(messages)
+
+
+def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
+    """Return the sizes of a DeepSeek model under their config.json names."""
+    return {
+        "vocab_size": architecture.vocabulary_size,
+        "hidden_size": architecture.hidden_size,
+        "intermediate_size": architecture.dense_size,
+        "moe_intermediate_size": architecture.expert_size,
+        "num_hidden_layers": architecture.layers,
+        "num_attention_heads": architecture.attention_heads,
+        "n_shared_experts": architecture.shared_experts,
+        "n_routed_experts": architecture.routed_experts,
+        "num_experts_per_tok": architecture.experts_per_token,
+        "n_group": architecture.expert_groups,
+        "topk_group": architecture.top_groups,
+        "routed_scaling_factor": architecture.routed_scale,
+        "first_k_dense_replace": architecture.dense_layers,
+        "q_lora_rank": architecture.query_rank or None,
+        "kv_lora_rank": architecture.key_value_rank,
+        "qk_rope_head_dim": architecture.query_rope_size,
+        "qk_nope_head_dim": architecture.query_nope_size,
+        "v_head_dim": architecture.value_size,
+    }
+
+
+def _encode_model(model: "Model") -> dict[str, Any]:
+    encoded: dict[str, Any]
+    if model.config is None:
+        architecture = model.architecture()
+        encoded = encode_sizes(architecture) | {"scoring_func": architecture.routing.lower()}
+    else:
+        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
+    if model.pretrained is not None:
+        encoded["pretrained"] = model.pretrained
+    return encoded
+
+
+def parse_key(key: str) -> dict[str, Any]:
+    """Parse a compatibility key. Raises ValueError if it is malformed or has an unsupported version."""
+    try:
+        parsed: dict[str, Any] = json.loads(key)
+        version = parsed["version"]
+    except (ValueError, KeyError, TypeError, RecursionError):
+        raise ValueError(f"the compatibility key {_format_value(key)} is malformed") from None
+    if version != KEY_VERSION:
+        raise ValueError(
+            f"the compatibility key has version {_format_value(version)}, but this release supports version {KEY_VERSION}"
+        )
+    return parsed
+
+
+def _flatten(key: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    pending = list(key.items())
+    while pending:
+        path, value = pending.pop()
+        # Every child repeats the path, so a hostile key with a long name could otherwise expand to gigabytes.
+        if isinstance(value, Mapping) and len(path) <= _MAX_PATH_CHARACTERS:
+            pending += [(f"{path}.{name}", child) for name, child in value.items()]
+        else:
+            yield path, value
+
+
+def _format_value(value: object) -> str:
+    return "not set" if value is _UNSET else json.dumps(value)[:_MAX_VALUE_CHARACTERS]

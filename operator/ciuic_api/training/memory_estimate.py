@@ -1,0 +1,269 @@
+"""How much memory a rank needs, before anything runs. Pure; used by the trainer, `kubectl deepseek submit` and Training.
+
+Counted is what ZeRO-3 with one recomputed layer at a time holds at its fullest: a test compares it with what a model really
+allocates. Buffers of the collectives and of the vendor's libraries are not in it.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import TYPE_CHECKING
+
+from .deepspeed_config import OffloadDevice, Precision
+
+if TYPE_CHECKING:
+    from .spec import Training
+
+BUCKET_ELEMENTS = 200_000_000
+"""Gradients reduced together, and weights gathered ahead, unless training.deepspeed says otherwise."""
+MOST_WITHOUT_EXPERT_PARALLELISM = 30e9
+"""Parameters of a mixture-of-experts model. Above, gathering whole layers takes longer than computing with them."""
+MASTER_BYTES = 12
+"""Of each parameter: fp32 weight and two moments."""
+GRADIENT_BYTES = 4
+FILLED_BY_AUTO = 0.8
+"""Of a device's memory: what is not counted needs some, and so do the gaps between allocations."""
+SHORTEST_SEQUENCE = 512
+"""That is proposed, or taken for `auto`, where a longer one does not fit."""
+HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
+OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
+    {},
+    {"offload_optimizer": HOST},
+    {"offload_optimizer": HOST, "offload_param": HOST},
+    {"offload_optimizer": DISK},
+)
+"""That are proposed, the fastest that fits."""
+GIB = 2**30
+
+
+@dataclass(frozen=True, kw_only=True)
+class Estimate:
+    """Bytes of one rank."""
+
+    weights: int
+    """Below ZeRO stage 3 all of them, beside the part that this rank updates."""
+    gradients: int
+    optimizer: int
+    buckets: int
+    """Gradients on their way to the ranks that keep them, in fp32: as they are collected, and as they are sent."""
+    gathered: int
+    """Weights of the largest layer, or of the embedding, in stage 3, and their gradients before they are reduced."""
+    activations: int
+    """The inputs of all layers, and everything within one of them or within the loss."""
+    on_host: int
+    """Of weights, gradients and optimizer, where they are offloaded; not counted above. Gradients are there twice: one copy is
+    added to while the update reads the other."""
+    on_disk: int
+
+    @property
+    def device(self) -> int:
+        return sum(self._parts().values())
+
+    def __str__(self) -> str:
+        parts = (f"{name} {_gib(size)}" for name, size in self._parts().items())
+        host = f"; on the host {_gib(self.on_host)}" if self.on_host else ""
+        disk = f"; on disk {_gib(self.on_disk)}" if self.on_disk else ""
+        return f"{_gib(self.device)} a rank ({', '.join(parts)}){host}{disk}"
+
+    def _parts(self) -> dict[str, int]:
+        return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.startswith("on_")}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Room:
+    """Bytes that a rank may use."""
+
+    host: int
+    """Its part of the container's memory, without what checkpoints take there."""
+    device: int | None = None
+    """None: it computes on the host."""
+
+    @property
+    def cpu(self) -> bool:
+        return self.device is None
+
+    def lacking(self, needed: Estimate) -> str:
+        """What there is where it is too little; empty: all of it fits."""
+        if self.device is None:
+            return _gib(self.host) if needed.device + needed.on_host > self.host else ""
+        short = [f"{_gib(self.device)} on its device"] if needed.device > self.device else []
+        short += [f"{_gib(self.host)} of its host's memory"] if needed.on_host > self.host else []
+        return " and ".join(short)
+
+
+def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
+    """`training` is resolved."""
+    model = training.model.outline(training.expert_parallel)
+    full = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
+    width = 4 if full else 2
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    weights_at, optimizer_at = (
+        offload.device if offload else OffloadDevice.NONE
+        for offload in ((zero.offload_param, zero.offload_optimizer) if zero else (None, None))
+    )
+    gathers = _gathers(training)
+    share = -(-model.parameters // world_size)
+    weights = (share if gathers else share + model.parameters) * width
+    gradients, optimizer = share * GRADIENT_BYTES, share * MASTER_BYTES
+    bucket = min(
+        int(zero.reduce_bucket_size) if zero and zero.reduce_bucket_size else BUCKET_ELEMENTS, model.parameters
+    )
+    ranks = training.rank_weights or (1,)
+    tokens = max(divided(training.samples_at_once() * len(ranks), ranks)) * training.tokens_of_sample()
+    embedding = model.vocabulary_size * model.hidden_size
+    mask = tokens * training.tokens_of_sample() * (1 + width)  # which tokens of a sample are of one document
+    layer = 2 * width * (model.layer_parameters + tokens * model.layer_outputs)
+    loss = 2 * width * embedding + tokens * model.vocabulary_size * (width + 3 * 4)  # logits, and thrice in fp32
+    within = tokens * model.layer_outputs * 2 * width if layer > loss else loss - 2 * width * embedding
+    return Estimate(
+        weights=weights * (weights_at is OffloadDevice.NONE),
+        gradients=gradients * (optimizer_at is OffloadDevice.NONE),
+        optimizer=optimizer * (optimizer_at is OffloadDevice.NONE),
+        buckets=(bucket + max(bucket, model.largest_weight)) * GRADIENT_BYTES,
+        gathered=(1 + gathers) * width * (model.layer_parameters if layer > loss else embedding),
+        activations=tokens * model.layers * model.hidden_size * width + within + mask,
+        on_host=weights * (weights_at is not OffloadDevice.NONE)  # on their way to the disk as well
+        + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
+        + gradients * (optimizer_at is not OffloadDevice.NONE),
+        on_disk=weights * (weights_at is OffloadDevice.NVME)
+        + (optimizer + gradients) * (optimizer_at is OffloadDevice.NVME),
+    )
+
+
+def divided(total: int, weights: Sequence[int]) -> tuple[int, ...]:
+    """Samples of each rank in proportion to the weights, by largest remainder; at least one each."""
+    few: set[int] = set()
+    """Ranks whose part would be less than one."""
+    while True:
+        others = [rank for rank in range(len(weights)) if rank not in few]
+        rest, whole = total - len(few), sum(weights[rank] for rank in others)
+        less = {rank for rank in others if rest * weights[rank] < whole}
+        if not less:
+            break
+        few |= less
+    found = [1 if rank in few else rest * weight // whole for rank, weight in enumerate(weights)]
+    others.sort(key=lambda rank: (-(rest * weights[rank] % whole), rank))
+    for rank in others[: total - sum(found)]:
+        found[rank] += 1
+    return tuple(found)
+
+
+def fitted(training: "Training", world_size: int, room: Room, longest: int) -> "Training":
+    """With numbers for `auto`. `longest`: tokens of the longest samples in the data."""
+    computing = room.host if room.device is None else room.device
+    usable = replace(room, **{"host" if room.cpu else "device": int(FILLED_BY_AUTO * computing)})
+    if training.sequence_length == "auto":
+        lengths = _lengths(min(longest, training.model.longest_sequence()))
+        training = _first(
+            [training.model_copy(update={"sequence_length": length}) for length in lengths], world_size, usable
+        )
+    if training.micro_batch_size == "auto":
+        samples = training.micro_steps()
+        divisors = (number for number in range(1, samples + 1) if samples % number == 0)
+        training = _first([_merged(training, micro_steps) for micro_steps in divisors], world_size, usable)
+    return training
+
+
+def _lengths(most: int) -> Iterator[int]:
+    """Powers of two, the longest first; none that is short, unless nothing longer is there."""
+    length = 1 << max(most, 1).bit_length() - 1
+    yield length
+    while length > SHORTEST_SEQUENCE:
+        length //= 2
+        yield length
+
+
+def _first(candidates: Sequence["Training"], world_size: int, room: Room) -> "Training":
+    """That fits, or the last one, which needs the least."""
+    return next((one for one in candidates if _fits(one, world_size, room)), candidates[-1])
+
+
+def remedies(training: "Training", world_size: int, room: Room) -> list[str]:
+    """Changes of one kind each after which it would fit."""
+
+    def sized(samples: int, length: int) -> "Training":
+        return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
+
+    found = []
+    samples, length = training.samples_at_once(), training.tokens_of_sample()
+    while samples > 1 and not _fits(sized(samples, length), world_size, room):
+        samples //= 2
+    while length > SHORTEST_SEQUENCE and not _fits(sized(samples, length), world_size, room):
+        length //= 2
+    if _fits(sized(samples, length), world_size, room):
+        shorter = f" and a sequenceLength of {length}" if length < training.tokens_of_sample() else ""
+        found.append(f"a microBatchSize of {samples}{shorter}")
+    for offloads in OFFLOADS[:1] if room.cpu else OFFLOADS:  # on a CPU there is no other memory to offload to
+        if _fits(_at_stage_3(training, offloads), world_size, room):
+            found.append(f"{_written(training, offloads)} in training.deepspeed.zero_optimization")
+            break
+    ranks = world_size
+    while ranks < 4096 * 64 and not _fits(training, ranks, room):
+        ranks *= 2
+    if _fits(training, ranks, room):
+        found.append(f"{ranks} ranks instead of {world_size}")
+    return found
+
+
+def too_large(training: "Training", world_size: int) -> str | None:
+    """A sentence for a mixture of experts that needs expert parallelism and does not have it."""
+    model, whole = training.model.outline(), training.expert_parallel == 1 and training.model.config is None
+    if not whole or model.parameters <= MOST_WITHOUT_EXPERT_PARALLELISM:
+        return None
+    return (
+        f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"
+        f" {MOST_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} it needs expert parallelism. Every rank would gather"
+        f" {_gib(2 * model.layer_parameters)} for one layer and need about {estimate(training, world_size, cpu=False)}; set"
+        " training.expertParallel, for example to 8, or choose fewer layers or experts"
+    )
+
+
+def problem(training: "Training", world_size: int, room: Room) -> str | None:
+    """A sentence when it can not fit."""
+    if sentence := too_large(training, world_size):
+        return sentence
+    needed = estimate(training, world_size, cpu=room.cpu)
+    if not (lacking := room.lacking(needed)):
+        return None
+    others = " or ".join(remedies(training, world_size, room))
+    remedy = f"it would fit with {others}" if others else "choose a smaller model, or more ranks with more memory"
+    return f"the training needs about {needed}, and a rank has {lacking}; {remedy}"
+
+
+def _merged(training: "Training", micro_steps: int) -> "Training":
+    """Every step and evaluation has the same samples, in so many pieces."""
+    evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
+    changed = {"micro_batch_size": training.micro_steps() // micro_steps, "gradient_accumulation": micro_steps}
+    return training.model_copy(update={**changed, "eval": evaluation})
+
+
+def _fits(training: "Training", world_size: int, room: Room) -> bool:
+    return not room.lacking(estimate(training, world_size, cpu=room.cpu))
+
+
+def _gathers(training: "Training") -> bool:
+    """Weights when they are needed, as in stage 3; else each rank keeps all of them."""
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    return zero is None or zero.stage == 3
+
+
+def _at_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
+    """With these offloads and no others."""
+    given = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
+    kept = {key: value for key, value in given.get("zero_optimization", {}).items() if not key.startswith("offload_")}
+    deepspeed = {**given, "zero_optimization": {**kept, **offloads, "stage": 3}}
+    return type(training).model_validate({**training.model_dump(exclude_none=True), "deepspeed": deepspeed})
+
+
+def _written(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
+    """What to change for it, as a person would write it."""
+    stage = [] if _gathers(training) else ["stage: 3"]
+    if not offloads:
+        return ", ".join(stage or ["no offload"])
+    place = ", ".join(f"{key}: {value}" for key, value in next(iter(offloads.values())).items())
+    return ", ".join([*stage, f"{' and '.join(offloads)}: {{{place}}}"])
+
+
+def _gib(size: int) -> str:
+    if size < GIB / 10:
+        return f"{size / 2**20:.0f} MiB"
+    return f"{size / GIB:.2f} GiB" if size < 100 * GIB else f"{size / GIB:,.0f} GiB"

@@ -1,0 +1,1 @@
+"""Messages and configuration exchanged between the operator and its agents."""

@@ -1,0 +1,1 @@
+"""Clients that read jobs from Kubernetes and diagnostics from S3."""

@@ -1,0 +1,320 @@
+"""Every call of the tool to the API server. Used by the commands; knows nothing of how things are shown."""
+
+import base64
+import json
+import os
+import urllib.parse
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import urllib3
+import yaml
+from kubernetes import client, config, stream
+
+from ciuic_api import GROUP, KIND, PLURAL, VERSION
+from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_RESTART, CONTAINER, LABEL_INCARNATION, LABEL_JOB, LABEL_JOB_UID
+from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+
+Json = dict[str, Any]
+FIELD_MANAGER = "kubectl-deepseek"
+CALL_SECONDS = 10.0
+AT_ONCE = 32
+ALL_SECONDS = 60.0
+"""For a command in all pods of a job."""
+JOBS = f"/apis/{GROUP}/{VERSION}"
+PATHS = {
+    (f"{GROUP}/{VERSION}", KIND): (JOBS, PLURAL),
+    ("v1", "ConfigMap"): ("/api/v1", "configmaps"),
+    ("v1", "Secret"): ("/api/v1", "secrets"),
+}
+"""What `submit` can apply: a job and what it reads."""
+TYPED_PATCH = "failed to create typed patch object"
+
+
+class Cluster:
+    def __init__(self, api: Any, namespace: str, options: str = "") -> None:
+        self._api = api
+        self.namespace = namespace
+        self.options = options
+        """By which it was chosen, as ` --context prod`: commands that are to be copied need them, too."""
+
+    def within(self, namespace: str) -> "Cluster":
+        return Cluster(self._api, namespace, self.options)
+
+    def job(self, name: str) -> Json:
+        try:
+            return self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
+        except NotFound as error:
+            self._say_if_not_installed()
+            raise NotFound(
+                f"there is no DeepSeekJob {name} in namespace {self.namespace};"
+                " `kubectl get deepseekjobs --all-namespaces` lists them"
+            ) from error
+
+    def jobs(self) -> list[Json]:
+        try:
+            return list(self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}")["items"])
+        except NotFound:
+            self._say_if_not_installed()
+            raise
+
+    def pods(self, job: Json) -> list[Json]:
+        """Return the job's pods, without those of an earlier job of that name or with an unissued incarnation."""
+        query = {"labelSelector": f"{LABEL_JOB}={job['metadata']['name']}"}
+        labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
+        return [pod for pod in labeled if _belongs_to(pod, job)]
+
+    def secret(self, name: str) -> dict[str, str]:
+        """Its keys, decoded."""
+        found = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")
+        return {key: base64.b64decode(value).decode() for key, value in (found.get("data") or {}).items()}
+
+    def log_lines(
+        self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None
+    ) -> Iterator[str]:
+        """Lines of the trainer container, without their line ends. With `follow` until the container ends."""
+        query = {"container": CONTAINER, "follow": str(follow).lower(), "previous": str(previous).lower()}
+        if tail is not None:
+            query["tailLines"] = str(tail)
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log"
+        response = self._call("GET", path, query, limited=not follow)
+        pending = b""
+        try:
+            for chunk in response.stream(16384):
+                *lines, pending = (pending + chunk).split(b"\n")
+                for line in lines:
+                    yield line.decode(errors="replace")
+        except urllib3.exceptions.HTTPError as error:
+            raise Unreachable(f"the log of pod {pod} broke off: {error}") from error
+        finally:
+            response.release_conn()
+        if pending:
+            yield pending.decode(errors="replace")
+
+    def lacks_node(self, name: str) -> bool:
+        """False too where these credentials may not read nodes."""
+        try:
+            self._call("GET", f"/api/v1/nodes/{urllib.parse.quote(name)}", {}).drain_conn()
+        except NotFound:
+            return True
+        except Refused:
+            pass
+        return False
+
+    def apply(self, document: Json, force: bool = False) -> tuple[bool, tuple[str, ...]]:
+        """Server-side apply. Returns whether the object is new, and the server's warnings."""
+        root, plural = PATHS[document["apiVersion"], document["kind"]]
+        name = urllib.parse.quote(document["metadata"]["name"])
+        path = f"{root}/namespaces/{self.namespace}/{plural}/{name}"
+        query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict", "force": str(force).lower()}
+        try:
+            response = self._call("PATCH", path, query, document, "application/apply-patch+yaml")
+        except NotFound as error:
+            if plural == PLURAL:
+                self._say_if_not_installed()
+            raise NotFound(
+                f"there is no namespace {self.namespace}; `kubectl create namespace {self.namespace}` makes it"
+            ) from error
+        warnings = response.headers.getlist("Warning")
+        response.drain_conn()
+        # A warning header is `299 - "text"`.
+        return response.status == 201, tuple(w.split('"', 1)[-1].rstrip('"') for w in warnings)
+
+    def suspend(self, job: Json, suspended: bool) -> None:
+        """Sets spec.runPolicy.suspend."""
+        self._change(job, {"spec": {"runPolicy": {"suspend": suspended}}})
+
+    def restart(self, job: Json, now: datetime) -> None:
+        """Asks for a restart by the annotation that the operator knows."""
+        self._change(job, {"metadata": {"annotations": {ANNOTATION_RESTART: f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}}})
+
+    def avoid(self, job: Json, nodes: Sequence[str]) -> None:
+        """The nodes that new pods keep off; none: the annotation goes."""
+        self._change(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
+
+    def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
+        """Exit code and output of a command in the trainer container. Unreachable when it takes longer."""
+        api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() changes it while it is used
+        try:
+            channel = stream.stream(
+                api.connect_get_namespaced_pod_exec,
+                pod,
+                self.namespace,
+                container=CONTAINER,
+                command=list(command),
+                stdout=True,
+                stderr=True,
+                _preload_content=False,
+            )
+            channel.run_forever(timeout=seconds)
+            if channel.returncode is None:
+                raise Unreachable(f"pod {pod} has not answered within {seconds:.0f} s")
+            return channel.returncode, channel.read_all().strip()
+        except client.ApiException as error:
+            raise Refused(f"the API server does not run a command in pod {pod}: {_said(error)}") from error
+
+    def execute_in(self, pods: Sequence[str], command: Sequence[str]) -> dict[str, tuple[int, str]]:
+        """The same in many pods at once, by name. Who does not answer in time is left out; CliError when all refuse."""
+        threads = ThreadPoolExecutor(AT_ONCE)
+        asked = {threads.submit(self.execute, pod, command, CALL_SECONDS): pod for pod in pods}
+        ended, _ = wait(asked, ALL_SECONDS)
+        threads.shutdown(wait=False, cancel_futures=True)
+        answers = {asked[one]: one.result() for one in ended if one.exception() is None}
+        errors = [error for one in ended if isinstance(error := one.exception(), CliError)]
+        if errors and not answers:
+            raise errors[0]
+        return answers
+
+    def delete_pod(self, pod: str, evict: bool) -> None:
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}"
+        if evict:
+            eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+            self._call("POST", f"{path}/eviction", {}, eviction).drain_conn()
+        else:
+            self._call("DELETE", path, {}).drain_conn()
+
+    def _change(self, job: Json, body: Json) -> None:
+        """Of the very job that was read: another of its name is refused."""
+        path = f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{job['metadata']['name']}"
+        body = {**body, "metadata": {**body.get("metadata", {}), "uid": job["metadata"]["uid"]}}
+        query = {"fieldManager": FIELD_MANAGER}
+        self._call("PATCH", path, query, body, "application/merge-patch+json").drain_conn()
+
+    def _say_if_not_installed(self) -> None:
+        try:
+            self._json("GET", JOBS)
+        except NotFound as error:
+            raise NotFound(
+                "this cluster does not know DeepSeekJobs; install the chart first:"
+                " helm install deepseekjob charts/deepseekjob -n deepseekjob-system --create-namespace"
+            ) from error
+
+    def _json(self, method: str, path: str, query: dict[str, str] | None = None) -> Json:
+        response = self._call(method, path, query or {})
+        try:
+            return dict(json.loads(response.data))
+        except urllib3.exceptions.HTTPError as error:
+            raise Unreachable(f"the answer of the API server broke off: {_root_cause(error)}") from error
+        except ValueError as error:
+            host = self._api.configuration.host
+            raise CliError(
+                f"what answers at {host} is no API server, or wants a login: log in, or see --context"
+            ) from error
+        finally:
+            response.release_conn()
+
+    def _call(
+        self,
+        method: str,
+        path: str,
+        query: dict[str, str],
+        body: Json | None = None,
+        content_type: str = "application/json",
+        limited: bool = True,
+    ) -> urllib3.BaseHTTPResponse:
+        """The response with its body not read yet. `limited`: give up when no byte comes for a while."""
+        headers = {"Accept": "application/json", "Content-Type": content_type}
+        prepared = self._api.param_serialize(
+            method,
+            path,
+            query_params=list(query.items()),
+            header_params=headers,
+            body=body,
+            auth_settings=["BearerToken"],
+        )
+        timeout = (CALL_SECONDS, CALL_SECONDS if limited else None)
+        try:
+            response: urllib3.BaseHTTPResponse = self._api.call_api(*prepared, _request_timeout=timeout).response
+        except (urllib3.exceptions.HTTPError, OSError) as error:
+            host = self._api.configuration.host
+            raise Unreachable(f"the API server at {host} does not answer ({_root_cause(error)})") from error
+        if response.status >= 400:
+            raise _error(response.status, response.data)
+        return response
+
+
+def connect(kubeconfig: Path | None, context: str | None, namespace: str | None) -> Cluster:
+    """By the usual rules: --kubeconfig, KUBECONFIG, ~/.kube/config, the pod's own account."""
+    configuration = client.Configuration()
+    configuration.retries = False
+    paths = str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
+    named = kubeconfig is not None or context is not None
+    try:
+        chosen, own = _context(paths, context)
+        if chosen is None and not named:
+            return _in_pod(configuration, namespace)
+        config.load_kube_config(paths, context=chosen, client_configuration=configuration)
+    except (config.ConfigException, yaml.YAMLError, OSError) as error:
+        why = str(error).rstrip(".")
+        raise CliError(f"the kubeconfig cannot be used: {why}; check --kubeconfig and --context") from error
+    options = (f" --context {context}" if context else "") + (f" --kubeconfig {kubeconfig}" if kubeconfig else "")
+    return Cluster(client.ApiClient(configuration), namespace or own or "default", options)
+
+
+def _context(paths: str, wanted: str | None) -> tuple[str | None, str | None]:
+    """The context in use and its namespace. Of several files the first that says something counts, as for kubectl: the client
+    would take the last one's."""
+    current, namespaces = None, dict[str, str | None]()
+    for path in (Path(one).expanduser() for one in paths.split(os.pathsep) if one):
+        content = (yaml.safe_load(path.read_text()) if path.exists() else None) or {}
+        current = current or content.get("current-context") or None
+        for one in content.get("contexts") or ():
+            namespaces.setdefault(one["name"], (one.get("context") or {}).get("namespace"))
+    chosen = wanted or current
+    return chosen, namespaces.get(chosen or "")
+
+
+def _in_pod(configuration: Any, namespace: str | None) -> Cluster:
+    try:
+        config.load_incluster_config(client_configuration=configuration)
+        own = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
+    except (config.ConfigException, OSError) as error:
+        raise CliError("there is no kubeconfig; set KUBECONFIG or give --kubeconfig") from error
+    return Cluster(client.ApiClient(configuration), namespace or own)
+
+
+def _error(status: int, body: bytes) -> CliError:
+    try:
+        parsed = json.loads(body)
+    except ValueError:
+        parsed = {}
+    message = str(parsed.get("message") or body.decode(errors="replace") or f"HTTP {status}")
+    if status == 404:
+        return NotFound(message)
+    if message.startswith(TYPED_PATCH):  # a 500 for what is the file's mistake
+        field, _, what = message.rpartition(": ")
+        return Refused(f"{field.rpartition(': ')[2].lstrip('.')}: {what}; correct or remove it", code=422)
+    if status >= 500 or status == 429:
+        return Unreachable(f"the API server failed: {message}")
+    if status == 401:
+        return Refused("the API server does not accept your credentials; log in again", code=status)
+    causes = tuple(
+        (str(cause.get("field", "")), str(cause.get("message", "")))
+        for cause in (parsed.get("details") or {}).get("causes") or ()
+    )
+    return Refused(message, causes, status)
+
+
+def _root_cause(error: BaseException) -> str:
+    reason = getattr(error, "reason", None)
+    text = str(reason if isinstance(reason, BaseException) else error)
+    return text.rpartition(": ")[2] or text
+
+
+def _said(error: client.ApiException) -> str:
+    """Without the headers: the library for exec puts them between the status line and the server's object."""
+    parts = str(error.reason).split(" -+-+- ")
+    try:
+        return str(json.loads(parts[-1])["message"])
+    except (ValueError, KeyError, TypeError):
+        return parts[0]
+
+
+def _belongs_to(pod: Json, job: Json) -> bool:
+    labels = pod["metadata"]["labels"]
+    incarnation = labels.get(LABEL_INCARNATION, "")
+    issued = incarnation.isdecimal() and int(incarnation) < (job.get("status") or {}).get("nextIncarnation", 0)
+    return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

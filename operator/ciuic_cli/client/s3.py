@@ -1,0 +1,60 @@
+"""What lies in a job's S3 store, read from here with the keys of the job's Secret. Used by `kubectl deepseek evidence`."""
+
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from rich.progress import track
+
+from ciuic_api.wire.agent_config import ADDRESSING
+from ciuic_cli.common.console import console
+from ciuic_cli.common.errors import CliError
+
+Json = dict[str, Any]
+
+SECONDS = 10
+AT_ONCE = 10
+"""As many as a client of boto3 has connections."""
+
+
+def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dict[str, bytes]:
+    """All objects in the folder of `place` (s3://bucket/folder/name), by name.
+
+    `checkpoint`: spec.checkpoint of the job. `keys`: AWS_ACCESS_KEY_ID and the like; empty: those that boto3 finds.
+    """
+    import boto3  # here, since it is slow to import and no other command needs it
+    from botocore.config import Config
+    from botocore.exceptions import BotoCoreError, ClientError
+
+    s3 = checkpoint.get("s3") or {}
+    bucket, _, key = place.removeprefix("s3://").partition("/")
+    folder = key.rpartition("/")[0] + "/"
+    try:
+        client = boto3.client(
+            "s3",
+            endpoint_url=s3.get("endpoint"),
+            region_name=s3.get("region") or "us-east-1",
+            aws_access_key_id=keys.get("AWS_ACCESS_KEY_ID"),
+            aws_secret_access_key=keys.get("AWS_SECRET_ACCESS_KEY"),
+            aws_session_token=keys.get("AWS_SESSION_TOKEN"),
+            config=Config(
+                connect_timeout=SECONDS,
+                read_timeout=SECONDS,
+                retries={"total_max_attempts": 2},
+                s3={"addressing_style": ADDRESSING[s3.get("pathStyle")]},
+            ),
+        )
+        pages = client.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=folder)
+        names = [entry["Key"].removeprefix(folder) for page in pages for entry in page.get("Contents", ())]
+        wanted = [name for name in names if "/" not in name]
+
+        def read(name: str) -> bytes:
+            return bytes(client.get_object(Bucket=bucket, Key=folder + name)["Body"].read())
+
+        with ThreadPoolExecutor(AT_ONCE) as threads:
+            found = track(
+                threads.map(read, wanted), "reading", len(wanted), console=console(stderr=True), transient=True
+            )
+            return dict(zip(wanted, found, strict=True))
+    except (BotoCoreError, ClientError, ValueError) as error:
+        raise CliError(f"s3://{bucket}/{folder} can not be read from here: {error}") from error

@@ -1,0 +1,259 @@
+"""Reading and checking a job's file before it is sent, and explaining what the server then refuses. Pure."""
+
+import difflib
+import re
+import shlex
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, get_args
+
+from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
+
+from ciuic_api import API_VERSION, KIND
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, MAX_JOB_NAME
+from ciuic_api.schema import QUANTITY, Quantity, out_of_bounds, without_nulls
+from ciuic_api.spec.job import Accelerator, JobSpec
+from ciuic_api.spec.loader import documents as documents_of
+from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
+from ciuic_api.training.memory_estimate import estimate, too_large
+from ciuic_api.training.spec import Training
+from ciuic_cli.client.kube import PATHS
+from ciuic_cli.common.errors import CliError, Refused
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Submission:
+    documents: tuple[Json, ...]
+    """In the order in which they are applied: what a job reads before the job."""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def jobs(self) -> tuple[Json, ...]:
+        return tuple(document for document in self.documents if document["kind"] == KIND)
+
+
+def read(text: str, file: str) -> Submission:
+    """Raises CliError with one sentence for what can be known without the server."""
+    try:
+        documents = [_known(document, file) for document in documents_of(text)]
+    except ValueError as error:
+        raise CliError(f"{file} {error}") from error
+    warnings: list[str] = []
+    for document in documents:
+        if document["kind"] == KIND:
+            warnings += check(document, file)
+    if not any(document["kind"] == KIND for document in documents):
+        raise CliError(f"{file} holds no {KIND}; `kubectl apply -f {file}` applies other things")
+    return Submission(
+        documents=tuple(sorted(documents, key=lambda document: document["kind"] == KIND)), warnings=tuple(warnings)
+    )
+
+
+def _known(document: Any, file: str) -> Json:
+    if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
+        raise CliError(f"{file} holds a document that is no Kubernetes object: it needs apiVersion, kind and metadata")
+    kind, version = document.get("kind"), document.get("apiVersion")
+    if kind == KIND and version != API_VERSION:
+        raise CliError(f"{file}: apiVersion is {version!r}; write {API_VERSION}")
+    if (version, kind) not in PATHS:
+        raise CliError(f"{file}: submit applies a {KIND}, ConfigMaps and Secrets; apply the {kind} with kubectl")
+    name = document["metadata"].get("name")
+    if not isinstance(name, str) or not name:
+        raise CliError(f"{file}: metadata.name of the {kind} is missing; give it a name")
+    for field in ("labels", "annotations"):
+        given = document["metadata"].get(field) or {}
+        if not isinstance(given, dict):
+            raise CliError(f"{file}: metadata.{field} of the {kind} is {given!r}; write a key and a value, as a: b")
+        for key, value in given.items():
+            if not isinstance(value, str):
+                text = str(value).lower() if isinstance(value, bool) else "" if value is None else str(value)
+                raise CliError(f'{file}: metadata.{field} {key} is no text; put it in quotes: {key}: "{text}"')
+    return document
+
+
+def check(job: Json, file: str) -> list[str]:
+    """Warnings; raises CliError for what the server would refuse as well. It has the last word: it may be newer."""
+    name, spec = job["metadata"]["name"], job.get("spec")
+    if len(name) > MAX_JOB_NAME:
+        raise CliError(
+            f"{file}: metadata.name has {len(name)} characters and must not have more than {MAX_JOB_NAME}:"
+            " pod names are made from it; shorten it"
+        )
+    if not isinstance(spec, dict):
+        raise CliError(f"{file}: spec is missing; see docs/api.md")
+    if size_error := find_size_error(spec):
+        raise CliError(f"{file}: {size_error}")
+    try:
+        parsed = _parsed(job)
+    except ValidationError as error:
+        mistakes = error.errors()
+        wrong = [mistake for mistake in mistakes if mistake["type"] != "extra_forbidden"]
+        unknown = [_unknown(mistake["loc"]) for mistake in mistakes if mistake["type"] == "extra_forbidden"]
+        if wrong:
+            said = [*(_mistake(mistake) for mistake in wrong), *unknown]
+            raise CliError("\n".join(f"{file}: {line}" for line in said)) from error
+        return unknown
+    if any(out_of_bounds(parsed)):
+        return []  # The API server reports these. The remaining checks assume numbers within their bounds.
+    if errors := [*find_pod_errors(parsed), *find_setting_errors(parsed)]:
+        raise CliError("\n".join(f"{file}: {message}" for message in errors))
+    return []
+
+
+def _parsed(job: Json) -> JobSpec:
+    """The server drops a key that YAML leaves empty, and knows fields by their names in the CRD alone."""
+    return JobSpec.model_validate(without_nulls(job["spec"]), by_alias=True, by_name=False)
+
+
+def memory(job: Json) -> str | None:
+    """What a rank of a job will need; None where the server refuses a number. Raises CliError for a model that no rank
+    can train."""
+    spec = _parsed(job)
+    if spec.training is None or any(out_of_bounds(spec)):
+        return None
+    resolved = spec.training.resolved()
+    if sentence := too_large(resolved, spec.world_size):
+        raise CliError(sentence)
+    needed = str(estimate(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
+    if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
+        return f"about {needed}"
+    return f"at least {needed}, and with auto takes what there is"
+
+
+def training(job: Json) -> Training | None:
+    """None for a job with a command. Raises CliError for numbers that the server would refuse."""
+    found = _parsed(job).training
+    if found is None:
+        return None
+    if sentences := list(out_of_bounds(found)):
+        raise CliError("\n".join(sentences))
+    return found.resolved()
+
+
+def _mistake(mistake: Mapping[str, Any]) -> str:
+    if mistake["type"] == "invalid_key":
+        return f"{_dotted(mistake['loc'][:-1])} has a key that YAML reads as true or false, as on or no; for alerts write when"
+    field = _dotted(mistake["loc"])
+    if mistake["type"] == "missing":
+        return f"{field} is missing; see docs/api.md"
+    said = f"{field} is {mistake['input']!r}"
+    if mistake["type"] == "tuple_type":
+        return f"{said}: it is a list; write [{', '.join(_words(mistake['input']))}]"
+    if mistake["type"] == "model_type":
+        return f"{said}: it has fields of its own; see docs/api.md, or write {{}} for the defaults"
+    if mistake["type"] == "string_type" and _is_quantity(mistake["loc"]):
+        return f"{said}: write its unit too, for example {mistake['input']}Gi"
+    if mistake["type"] == "string_type":
+        return f'{said}: it is a text; write "{mistake["input"]}"'
+    if mistake["type"] == "string_pattern_mismatch" and mistake["ctx"]["pattern"] == QUANTITY:
+        return f"{said}: write a quantity, for example 500G or 500Gi"
+    if mistake["input"] == "auto":  # as Hugging Face's files have it, which its Trainer fills in
+        return f"{said}: nobody fills it in here; write a number, or remove it"
+    why = mistake["msg"].removeprefix("Value error, ")
+    return f"{said}: {why[0].lower()}{why[1:]}"
+
+
+def _words(text: object) -> list[str]:
+    """As a shell takes them."""
+    try:
+        return shlex.split(str(text))
+    except ValueError:  # a quotation mark alone
+        return [str(text)]
+
+
+def _unknown(location: tuple[int | str, ...]) -> str:
+    known = _fields_at(location[:-1])
+    close = difflib.get_close_matches(str(location[-1]), known, n=1)
+    hint = f"; did you mean {close[0]}?" if close else ""
+    return f"{_dotted(location)} is a field that this tool does not know{hint}"
+
+
+def _fields_at(location: Iterable[int | str]) -> list[str]:
+    """Names of the fields beside an unknown one."""
+    return [str(info.alias) for info in _infos_at(location)]
+
+
+def _is_quantity(location: tuple[int | str, ...]) -> bool:
+    info = next((info for info in _infos_at(location[:-1]) if info.alias == location[-1]), None)
+    if info is None:
+        return False
+    return Quantity in get_args(info.annotation) or any(
+        getattr(one, "pattern", "") == QUANTITY for one in info.metadata
+    )
+
+
+def _infos_at(location: Iterable[int | str]) -> list[FieldInfo]:
+    model: type[BaseModel] | None = JobSpec
+    for part in location:
+        fields = model.model_fields.values() if model else ()
+        model = next((_model_of(info.annotation) for info in fields if info.alias == part), None)
+    return [*model.model_fields.values()] if model else []
+
+
+def _model_of(annotation: Any) -> type[BaseModel] | None:
+    candidates = (annotation, *getattr(annotation, "__args__", ()))
+    return next((c for c in candidates if isinstance(c, type) and issubclass(c, BaseModel)), None)
+
+
+def _dotted(location: Iterable[int | str]) -> str:
+    return "spec" + "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
+
+
+def suggest_spec_path(document: Json) -> str:
+    """Return advice for a job whose checkpoint label was not converted, or "" if the job has no such label."""
+    path = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
+    if not path:
+        return ""
+    return (
+        f"\nThe label {ANNOTATION_CHECKPOINT_PATH} needs a running operator with the chart value webhook.enabled=true."
+        f"\nAlternatively, remove the label and set:\n\n  spec:\n    checkpoint:\n      path: {path}\n"
+    )
+
+
+def explain(error: Refused, document: Json) -> str:
+    """The server's refusal in the words of the person who wrote the file."""
+    label = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
+    if label and any(field.startswith("metadata.labels") and str(label) in message for field, message in error.causes):
+        problem = f"the API server rejected the label {ANNOTATION_CHECKPOINT_PATH}: a URL is not a valid label value."
+        return problem + suggest_spec_path(document)
+    if error.code == 409:
+        return "\n".join(_conflict(field, message) for field, message in error.causes) or str(error)
+    if error.code == 403 and not error.causes:
+        return f"you may not do this: {error}"
+    told = [
+        _told(field, message)
+        for field, message in error.causes
+        if "some validation rules were not checked" not in message
+    ]
+    return "\n".join(told) or _policy(str(error))
+
+
+def _conflict(field: str, message: str) -> str:
+    other = message.partition('"')[2].partition('"')[0] or "somebody else"
+    return f"{field.lstrip('.')} was last set by {other}; use --force-conflicts to set it all the same"
+
+
+def _told(field: str, message: str) -> str:
+    """`Invalid value: -1: nodes must be ...` as `spec.nodes is -1: nodes must be ...`."""
+    head, _, rest = message.partition(": ")
+    if head == "Invalid value" and rest:
+        value, separator, sentence = rest.partition(": ")
+        if separator and value in ('"integer"', '"number"', '"string"', '"boolean"', '"array"', '"object"'):
+            return sentence  # Older API servers report the field's type instead of its value.
+        plain = separator and value not in ("", "object", "null") and " " not in value
+        return f"{field} is {value}: {sentence}" if plain else _sentence_of(rest)
+    if head == "Required value":
+        return f"{field} is missing"
+    return _policy(f"{field}: {message}" if field and field != "<nil>" else message)
+
+
+def _sentence_of(rest: str) -> str:
+    return rest.removeprefix('"object": ').removeprefix("object: ")
+
+
+def _policy(message: str) -> str:
+    """Only the sentence of an admission policy or webhook, without who denied what."""
+    return re.split("denied (?:the )?request: ", message, maxsplit=1)[-1]

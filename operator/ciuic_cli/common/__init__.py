@@ -1,0 +1,1 @@
+"""Console output and error types shared by all subcommands."""

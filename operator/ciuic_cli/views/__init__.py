@@ -1,0 +1,1 @@
+"""Rendering of job status, history and learning-rate plots."""

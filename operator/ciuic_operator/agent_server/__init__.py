@@ -1,0 +1,1 @@
+"""The WebSocket server that agents connect to, with its TLS and authentication."""

@@ -1,0 +1,269 @@
+"""What is known of one job, gathered into one frozen World. Called by `reconcile` before each decision.
+
+Everything comes parsed from the caches and the hub; the only calls made here are the reads that must be live: whether a
+run's former owner still lives, whether a pod that took one of our names is still there, and what holds up a pod that does
+not start, which stands in events alone.
+"""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from ciuic_api.status.job import JobStatus
+from ciuic_operator.core.errors import KubeError, NotFound
+from ciuic_operator.core.model import Agent, Fleet, Job, Node, Pod, World
+from ciuic_operator.core.receivers import Receiver
+from ciuic_operator.kube.client import JobKey, PodEvent
+from ciuic_operator.kube.informer import Store
+from ciuic_operator.kube.objects import NodeRecord, PodRecord
+from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from ciuic_operator.planner.recovery.backoff import count_failing_jobs
+
+from .creation_errors import Obstacles
+from .job_cache import Jobs
+from .parse_job import Parsed
+
+log = logging.getLogger(__name__)
+
+OWNER_SECONDS = 5.0
+"""How long an answer `the owner lives` is believed. A UID that is gone never comes back."""
+
+FLEET_SECONDS = 1.0
+STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
+HELD_UP_SECONDS = 8.0
+"""A pod on a node that has not started for this long is asked after, and again after as long."""
+GETS_ON = frozenset({"Pulling", "Pulled", "Created", "Started"})
+WARNING_SECONDS = 150.0
+"""A warning is believed this long: the kubelet repeats it every two minutes at least while it holds."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Observation:
+    world: World
+    version: str
+    """resourceVersion that the decision rests on."""
+    unreadable: str = ""
+    """A sentence when the job must be left alone, because what it says of existing pods or attempts is not known."""
+    status_unreadable: bool = False
+
+
+@dataclass(frozen=True)
+class _OwnerLookup:
+    """Whether the job that owns a checkpoint run still existed at a given time."""
+
+    uid: str
+    alive: bool
+    checked_at: float
+
+
+class Observe:
+    def __init__(
+        self,
+        *,
+        jobs: Jobs,
+        pods: Store[PodRecord],
+        nodes: Store[NodeRecord],
+        agents: Callable[[str], Mapping[str, Agent]],
+        hub_seconds: Callable[[], float],
+        list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
+        read_pod: Callable[[str, str], Awaitable[PodRecord]],
+        pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
+        obstacles: Obstacles,
+        cluster: str,
+        receivers: tuple[Receiver, ...],
+        max_correlated_backoff_seconds: int,
+        hub: str,
+        secret: bytes,
+        now: Callable[[], datetime],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._jobs = jobs
+        self._pods = pods
+        self._nodes = nodes
+        self._agents = agents
+        self._hub_seconds = hub_seconds
+        self._list_jobs = list_jobs
+        self._read_pod = read_pod
+        self._pod_events = pod_events
+        self._obstacles = obstacles
+        self._cluster = cluster
+        self._receivers = receivers
+        self._max_correlated_backoff_seconds = max_correlated_backoff_seconds
+        self._hub = hub
+        self._secret = secret
+        self._now = now
+        self._clock = clock
+        self._fleet_known: tuple[dict[str, Fleet], float] | None = None
+        self._owners: dict[str, _OwnerLookup] = {}
+        """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
+        self._asked: dict[str, tuple[dict[str, str], float]] = {}
+        """By job: what was found out of a pod that does not start, and when."""
+
+    async def __call__(self, uid: str) -> Observation | None:
+        """None when the job does not exist any more."""
+        parsed = self._jobs.get(uid)
+        if parsed is None:
+            return None
+        labeled = self._pods.by("job", (parsed.job.namespace, parsed.job.name))
+        owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
+        pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
+        heard = self._agents(uid)
+        world = World(
+            now=self._now(),
+            job=parsed.job,
+            pods=pods,
+            agents={pod.uid: heard[pod.uid] for pod in pods if pod.uid in heard},
+            nodes=self._nodes_of(pods, parsed.job.status),
+            fleet=self._fleet(parsed.job.namespace),
+            max_correlated_backoff_seconds=self._max_correlated_backoff_seconds,
+            cluster=self._cluster,
+            receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
+            refused=self._obstacles.refused(uid),
+            hub=self._hub,
+            secret=self._secret,
+            hub_started_seconds_ago=self._hub_seconds(),
+        )
+        world = replace(
+            world,
+            free_nodes=self._free_nodes(world),
+            owner_alive=await self._owner_alive(world),
+            foreign_pods=await self._foreign_pods(parsed.job),
+            held_up=await self._held_up(world),
+        )
+        return Observation(
+            world=world,
+            version=parsed.version,
+            unreadable=_unreadable(parsed, world),
+            status_unreadable=bool(parsed.status_unreadable),
+        )
+
+    def forget(self, job_uid: str) -> None:
+        """Drop the cached lookups of a deleted job."""
+        self._owners.pop(job_uid, None)
+        self._asked.pop(job_uid, None)
+
+    def _nodes_of(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
+        """Where its pods are, and which they keep off for as long as these are about to go."""
+        names = {pod.node for pod in pods if pod.node is not None} | {one.node for one in status.avoided if one.going}
+        return {name: record.node for name in names for record in self._nodes.by("name", name)}
+
+    def _fleet(self, namespace: str) -> Fleet:
+        """Looks at every job: once a second is enough for all of them."""
+        if self._fleet_known is None or self._clock() - self._fleet_known[1] >= FLEET_SECONDS:
+            fleets = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
+            self._fleet_known = fleets, self._clock()
+        return self._fleet_known[0].get(namespace, Fleet())
+
+    def _free_nodes(self, world: World) -> dict[str, Node]:
+        if not looks_elsewhere(world):
+            return {}
+        nodes = (record.node for record in self._nodes)
+        return {
+            node.name: node
+            for node in nodes
+            if node.ready
+            and not node.unreachable
+            and not node.cordoned
+            and not node.leaving
+            and not self._is_taken(node.name)
+        }
+
+    def _is_taken(self, node: str) -> bool:
+        """What has ended is kept for its log and holds nothing."""
+        managed = filter(self._jobs.is_managed, self._pods.by("node", node))
+        return any(record.pod.phase not in ("Succeeded", "Failed") for record in managed)
+
+    async def _owner_alive(self, world: World) -> bool | None:
+        """Asked only when slot 0 says that another job of this cluster owns the run."""
+        agent = world.heard.get(0)
+        run = agent.report.run if agent is not None else None
+        owner = run.owner if run is not None else None
+        if owner is None or owner.uid == world.job.uid or owner.cluster != world.cluster:
+            return None
+        if (known := self._owners.get(world.job.uid)) is not None:
+            recent = self._clock() - known.checked_at < OWNER_SECONDS
+            if known.uid == owner.uid and (recent or not known.alive):
+                return known.alive
+            if recent:
+                return None  # An agent that keeps naming new owners must not cause a list call for each one.
+        _, keys = await self._list_jobs()
+        pods = [one.pod for one in self._pods.by("job", (owner.namespace, owner.name)) if one.owner == owner.uid]
+        # A deleted job's pods may still save its last checkpoint.
+        ending = any(not self._holds_its_name_alone(pod) for pod in pods)
+        alive = ending or any(key.uid == owner.uid for key in keys)
+        self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self._clock())
+        return alive
+
+    async def _held_up(self, world: World) -> dict[str, str]:
+        """Of one pod: what holds up many is mostly the same."""
+        job = world.job
+        pod = next((pod for _, pod in sorted(world.current.items()) if _does_not_start(pod, world.now)), None)
+        if pod is None:
+            self._asked.pop(job.uid, None)
+            return {}
+        known = self._asked.get(job.uid)
+        if known is not None and self._clock() - known[1] < HELD_UP_SECONDS:
+            return known[0]
+        try:
+            events = await self._pod_events(job.namespace, pod.uid)
+        except KubeError as error:  # it is about words alone: what was known is said on, and asked again later
+            log.debug(f"{job.namespace}/{job.name}: events of pod {pod.name} can not be listed: {error}")
+            self._asked[job.uid] = (known[0] if known is not None else {}), self._clock()
+            return self._asked[job.uid][0]
+        found = {pod.uid: why} if (why := _newest_warning(events, world.now)) else {}
+        self._asked[job.uid] = found, self._clock()
+        return found
+
+    async def _foreign_pods(self, job: Job) -> tuple[str, ...]:
+        """Pods that carry this job's name but belong to another object, and others that have a name we wanted."""
+        others = [r.pod for r in self._pods.by("job", (job.namespace, job.name)) if r.owner != job.uid]
+        foreign = {pod.name for pod in others if not self._holds_its_name_alone(pod)}
+        for name in sorted(self._obstacles.taken(job.uid) - foreign):
+            try:
+                pod = await self._read_pod(job.namespace, name)
+            except NotFound:
+                self._obstacles.name_free(job.uid, name)
+                continue
+            if pod.owner == job.uid or self._holds_its_name_alone(pod.pod):
+                self._obstacles.name_free(job.uid, name)
+            else:
+                foreign.add(name)
+        return tuple(sorted(foreign))
+
+    def _holds_its_name_alone(self, pod: Pod) -> bool:
+        """It has ended, or its node is lost, so that nobody can end it. The next number gives another name."""
+        if pod.phase in ("Succeeded", "Failed"):
+            return True
+        nodes = [record.node for record in self._nodes.by("name", pod.node)] if pod.node is not None else []
+        return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)
+
+
+def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
+    """Empty when the kubelet got on after it: who pulls the image now is not held up by what was missing before."""
+    dated = [
+        (event.last_timestamp, event.type == "Warning", event)
+        for event in events
+        if event.last_timestamp is not None and (event.type == "Warning" or event.reason in GETS_ON)
+    ]
+    if not dated:
+        return ""
+    at, is_warning, newest = max(dated, key=lambda one: one[:2])
+    holds = is_warning and (now - at).total_seconds() < WARNING_SECONDS
+    return f"{newest.reason}: {newest.message}" if holds else ""
+
+
+def _does_not_start(pod: Pod, now: datetime) -> bool:
+    """On a node, and nothing in its status says why it has not started there."""
+    waits = pod.phase == "Pending" and pod.node is not None and pod.waiting_reason in STARTING_REASONS
+    return waits and pod.created_at is not None and (now - pod.created_at).total_seconds() > HELD_UP_SECONDS
+
+
+def _unreadable(parsed: Parsed, world: World) -> str:
+    if parsed.status_unreadable:
+        return parsed.status_unreadable
+    # Before anything exists the planner may say what is wrong; afterwards it would judge pods by a spec that is none.
+    if parsed.spec_unreadable and (world.pods or parsed.job.status.attempt > 0):
+        return parsed.spec_unreadable
+    return ""

@@ -1,0 +1,223 @@
+"""The body of a DeepSeekJob as a Job. Pure; used by `jobs`, the only place where bodies come in.
+
+A body that cannot be read still gives a Job, so that the user is told on the job itself what to change. But what it
+would say of pods or attempts that already exist is not known then: `unreadable` says so and the job is left alone.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+
+from pydantic import ValidationError
+
+from ciuic_api import names
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.checkpoint import IN_S3, Checkpoint
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.pod.validation import find_trainer_container
+from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
+from ciuic_api.status.job import JobStatus
+from ciuic_operator.core.model import Job
+
+Problem = tuple[Reason, str]
+MOST_AVOIDED = 64
+NO_IMAGE = (
+    "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
+    " administrator to set the chart value trainerImage"
+)
+PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
+"""Stands for a spec that cannot be read; no pod is ever made of it, because the job has a problem."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parsed:
+    job: Job
+    version: str
+    """resourceVersion of the body."""
+    spec_unreadable: str = ""
+    """A sentence, or empty. The job may then be told of it, but nothing of it may be acted on."""
+    status_unreadable: str = ""
+    """A sentence, or empty. The status must then not even be written: it would begin anew."""
+
+
+def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
+    meta = body["metadata"]
+    labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
+    namespace, name = str(meta["namespace"]), str(meta["name"])
+    problems: list[Problem] = []
+    spec, spec_unreadable = _parse_spec(body.get("spec"))
+    if spec_unreadable:
+        problems.append((Reason.INVALID_SPEC, spec_unreadable))
+    status, status_unreadable = JobStatus(), ""
+    try:
+        status = JobStatus.model_validate(body.get("status") or {})
+    except ValidationError as error:
+        status_unreadable = sentence("status", error)
+        problems.append((Reason.INVALID_SPEC, status_unreadable))
+    pod_errors = find_pod_errors(spec)
+    if spec.image is None and not pod_errors:
+        # The recorded image comes before the default, so that a chart upgrade does not mix images within a job.
+        if image := find_trainer_container(spec.pod_template or {}).get("image") or status.image or default_image:
+            spec = spec.model_copy(update={"image": image})
+        else:
+            pod_errors.append(NO_IMAGE)
+    if not spec_unreadable:
+        checkpoint, problem = _checkpoint(spec, annotations, namespace, name)
+        spec = spec.model_copy(update={"checkpoint": checkpoint})
+        problems += [problem] if problem else []
+        if (path := _in_s3(spec)) and (checkpoint is None or checkpoint.path is None):
+            told = f"{path} is in S3 and read with endpoint, region and keys of checkpoint, which has no path; set checkpoint.path"
+            problems.append((Reason.INVALID_SPEC, told))
+    problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
+    pod_error = " | ".join(pod_errors)
+    if pod_error:
+        problems.append((Reason.INVALID_SPEC, pod_error))
+    elif problem := _devices(spec):
+        problems.append(problem)
+    avoid_nodes, problem = _avoid_nodes(annotations)
+    problems += [problem] if problem else []
+    watchdog, problem = _watchdog(spec, labels)
+    problems += [problem] if problem else []
+    job = Job(
+        namespace=namespace,
+        name=name,
+        uid=str(meta["uid"]),
+        generation=int(meta.get("generation", 0)),
+        created_at=datetime.fromisoformat(meta["creationTimestamp"]),
+        spec=spec,
+        status=status,
+        watchdog=watchdog,
+        take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
+        avoid_nodes=avoid_nodes,
+        restart_asked=annotations.get(names.ANNOTATION_RESTART, "")[:64],
+        deleting="deletionTimestamp" in meta,
+        problems=tuple(problems),
+        pod_error=pod_error,
+    )
+    return Parsed(
+        job=job,
+        version=str(meta["resourceVersion"]),
+        spec_unreadable=spec_unreadable,
+        status_unreadable=status_unreadable,
+    )
+
+
+def parse_without_spec(body: Mapping[str, Any], message: str) -> Parsed:
+    """Parse only a job's identity and status, and mark its spec as unreadable with the given message."""
+    metadata = {**body["metadata"], "labels": {}, "annotations": {}}
+    parsed = parse({"metadata": metadata, "status": body.get("status"), "spec": {}})
+    job = replace(parsed.job, problems=((Reason.INVALID_SPEC, message),))
+    return replace(parsed, job=job, spec_unreadable=message)
+
+
+def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:
+    """Return the spec and an empty string, or the placeholder and an error message."""
+    if size_error := find_size_error(raw_spec):
+        return PLACEHOLDER, size_error
+    try:
+        return JobSpec.model_validate(raw_spec), ""
+    except ValidationError as error:
+        return PLACEHOLDER, sentence("spec", error)
+
+
+def sentence(root: str, error: ValidationError) -> str:
+    """The first mistake as one sentence: field, value, what is wrong, what to do."""
+    first = error.errors(include_url=False)[0]
+    field = ".".join([root, *(str(part) for part in first["loc"])])
+    more = f" (and {error.error_count() - 1} more)" if error.error_count() > 1 else ""
+    wrong = first["msg"].removeprefix("Value error, ")
+    wrong = wrong[:1].lower() + wrong[1:]
+    if first["type"] == "missing":
+        return f"{field} is missing{more}; add it and apply the job again"
+    if first["type"] == "extra_forbidden":
+        remedy = "upgrade the operator to the version of the CRD" if root == "status" else "remove it"
+        return f"{field} is not known to this version of the operator{more}; {remedy}"
+    value = repr(first["input"])
+    value = value if len(value) <= 80 else f"{value[:77]}..."
+    remedy = "change it and apply the job again"
+    if root == "status":
+        remedy = "the operator does not manage this job until an administrator corrects its status"
+    return f"{field} is {value}: {wrong}{more}; {remedy}"
+
+
+def _checkpoint(
+    spec: JobSpec, annotations: Mapping[str, str], namespace: str, name: str
+) -> tuple[Checkpoint | None, Problem | None]:
+    """With the annotation's path and the default run filled in."""
+    key, given = names.ANNOTATION_CHECKPOINT_PATH, annotations.get(names.ANNOTATION_CHECKPOINT_PATH)
+    checkpoint = spec.checkpoint
+    problem: str | None = None
+    if given is not None:
+        if spec.command is not None and checkpoint is None:
+            problem = (
+                f"annotation {key} is {given!r} but a command needs checkpoint.memory.sizeLimit as well; write three times"
+                " what the ranks of a pod keep, for example 24Gi"
+            )
+        elif not re.fullmatch(IN_S3, given):
+            problem = f"annotation {key} is {given!r}; write for example s3://my-bucket/deepseek-ckpts"
+        elif checkpoint is not None and checkpoint.path not in (None, given):
+            problem = (
+                f"annotation {key} is {given!r} but spec.checkpoint.path is {checkpoint.path!r};"
+                " make them equal or remove one of the two"
+            )
+        else:
+            checkpoint = (checkpoint or Checkpoint()).model_copy(update={"path": given})
+    if problem is not None:
+        return checkpoint, (Reason.INVALID_SPEC, problem)
+    if checkpoint is not None and checkpoint.run is None:
+        checkpoint = checkpoint.model_copy(update={"run": names.default_run(namespace, name)})
+    return checkpoint, None
+
+
+def _devices(spec: JobSpec) -> Problem | None:
+    """The built-in trainer uses one for each rank, and others would idle."""
+    resource = spec.vendor.resource
+    limits = find_trainer_container(spec.pod_template or {}).get("resources", {}).get("limits", {})
+    count = str(limits.get(resource))
+    if spec.training is None or not count.isdecimal() or int(count) <= spec.ranks_per_node:
+        return None
+    message = (
+        f"podTemplate asks for {count} {resource} and ranksPerNode is {spec.ranks_per_node}: a rank uses one; set"
+        f" ranksPerNode: {count}, and leave {resource} to the operator"
+    )
+    return Reason.INVALID_SPEC, message
+
+
+def _in_s3(spec: JobSpec) -> str | None:
+    """What the training reads from there."""
+    if spec.training is None:
+        return None
+    paths = [*spec.training.data.paths(), spec.training.model.pretrained or ""]
+    return next((path for path in paths if path.startswith("s3://")), None)
+
+
+def _avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
+    """The good names are followed, whatever stands beside them."""
+    nodes = names.node_names(annotations.get(names.ANNOTATION_AVOID, ""))
+    good = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MOST_AVOIDED]
+    if len(good) == len(nodes):
+        return nodes, None
+    wrong = next((name for name in nodes if name not in good), "")
+    what = (
+        f"holds {wrong[:80]!r}, which is no name of a node"
+        if len(nodes) <= MOST_AVOIDED
+        else f"names {len(nodes)} nodes"
+    )
+    problem = f"annotation {names.ANNOTATION_AVOID} {what}; write at most {MOST_AVOIDED} names, as in node7,node9"
+    return good, (Reason.INVALID_SPEC, problem)
+
+
+def _watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem | None]:
+    """Whether restarts are on. A contradiction leaves them off: of the two the label is the plainer word."""
+    label, block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
+    if label is None:
+        return block, None
+    if label not in ("true", "false"):
+        problem = f'label {names.LABEL_WATCHDOG} is "{label}"; write "true" or "false"'
+        return block, (Reason.INVALID_SPEC, problem)
+    if label == "false" and block:
+        problem = f'label {names.LABEL_WATCHDOG} is "false" beside a spec.watchdog block; remove one of the two'
+        return False, (Reason.WATCHDOG_CONTRADICTION, problem)
+    return label == "true", None

@@ -1,0 +1,1 @@
+"""Data types, settings and utilities shared by all layers of the operator."""

@@ -1,0 +1,113 @@
+"""How rules say what they decided. Pure."""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import MESSAGE_MAX, JobStatus, State
+
+from .model import Action, EmitEvent, Plan, World
+from .status import changed, held, in_state, timestamp, with_condition, without
+
+PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.CHOOSING_RESTORE})
+"""Ordinary waits of a second or two: in the status, but not worth an event each."""
+
+
+def starting_state(status: JobStatus) -> State:
+    """Restarting is told apart from the first start until ranks run again."""
+    return State.RESTARTING if status.state is State.RESTARTING else State.PENDING
+
+
+def say(
+    world: World,
+    status: JobStatus,
+    state: State,
+    reason: Reason,
+    message: str,
+    *,
+    actions: tuple[Action, ...] = (),
+    urgent: bool = False,
+    warning: bool = False,
+    recheck_after: float = 30.0,
+) -> Plan:
+    """A plan whose status says state, reason and message; a change of reason becomes an event."""
+    before = world.job.status
+    if status.started_at is None:
+        status = changed(status, started_at=timestamp(world.now))
+    status = in_state(status, state, reason, message, world.now, world.job.generation)
+    if before.reason != str(reason) and reason not in PASSING:
+        actions = (*actions, EmitEvent(reason=reason, message=message, warning=warning))
+    return Plan(
+        reason=reason,
+        message=message,
+        status=status,
+        urgent=urgent or status.state is not before.state,
+        actions=actions,
+        recheck_after=recheck_after,
+    )
+
+
+def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
+    """Build a plan that leaves the job's state, reason and message as they are."""
+    status = world.job.status
+    return Plan(
+        reason=Reason.named(status.reason),
+        message=status.message,
+        status=status,
+        actions=actions,
+        recheck_after=recheck_after,
+    )
+
+
+class Notice(NamedTuple):
+    """The content of a warning condition. An empty message means that there is nothing to report."""
+
+    message: str = ""
+    slot: int | None = None
+    rank: int | None = None
+    findings: tuple[str, ...] = ()
+
+
+def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) -> Plan:
+    """Set or clear a warning condition. An event is emitted when the warning appears and when its content changes."""
+    status, current = plan.status, held(plan.status, kind)
+    if current is not None and world.reconnecting:
+        return plan
+    if not notice.message:
+        if current is None:
+            return plan
+        return replace(plan, status=with_condition(status, kind, False, "Over", "", world.now))
+    if current is not None:
+        if (current.message, current.findings) == (notice.message[:MESSAGE_MAX], notice.findings):
+            return plan
+        status = without(status, current)
+    pod = world.current.get(notice.slot) if notice.slot is not None else None
+    place = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
+    status = with_condition(status, kind, True, kind, notice.message, world.now, findings=notice.findings, **place)
+    event = EmitEvent(reason=Reason.named(kind), message=notice.message, warning=True)
+    return replace(plan, status=status, actions=(*plan.actions, event))
+
+
+def settled(world: World, status: JobStatus) -> JobStatus:
+    """Of ranks that move, or are gone: what was asked because they stood still is asked no more."""
+    status = changed(status, evidence_since=None, pause=None)
+    return with_condition(status, ConditionKind.STALLED, False, "Moving", "", world.now)
+
+
+def fail(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
+    """The end: nothing is restarted any more."""
+    status = changed(settled(world, status), finished_at=timestamp(world.now))
+    return say(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
+
+
+def next_attempt(world: World, status: JobStatus) -> JobStatus:
+    """The number is persisted before anybody hears of it. An attempt that never ran is nobody's parent."""
+    parent = status.attempt if status.released else status.parent
+    return changed(settled(world, status), attempt=status.attempt + 1, released=False, parent=parent, restored=None)
+
+
+def waits(world: World, reason: Reason, message: str) -> Plan:
+    """Ranks do not start: somebody has to act, or something to come back."""
+    status = world.job.status
+    return say(world, status, starting_state(status), reason, message, warning=True, recheck_after=5.0)

@@ -1,0 +1,141 @@
+"""Status values: what changes from one to the next, conditions, time stamps. Pure; used by the planner."""
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Concatenate, ParamSpec
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import LINEAGE_KEPT, SKIPS_KEPT, Condition, JobStatus, LineageLink, State
+
+
+def timestamp(moment: datetime) -> str:
+    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def parse_time(text: str) -> datetime:
+    return datetime.fromisoformat(text)
+
+
+def seconds_since(text: str | None, now: datetime) -> float:
+    """0 for a time that was never set."""
+    return (now - parse_time(text)).total_seconds() if text else 0.0
+
+
+Fields = ParamSpec("Fields")
+
+
+def _make_updater(_constructor: Callable[Fields, JobStatus]) -> Callable[Concatenate[JobStatus, Fields], JobStatus]:
+    """Borrow the constructor's signature, so that mypy checks the field names and types of every update."""
+
+    def update(status: JobStatus, /, *_: Fields.args, **updates: Fields.kwargs) -> JobStatus:
+        old = vars(status)
+        new = {name: value for name, value in updates.items() if value is not old[name] and value != old[name]}
+        return status.model_copy(update=new) if new else status
+
+    return update
+
+
+changed = _make_updater(JobStatus)
+"""Return a copy of the status with the given fields replaced, or the same object if no value differs."""
+
+
+def in_state(
+    status: JobStatus, state: State, reason: Reason, message: str, now: datetime, generation: int
+) -> JobStatus:
+    """The status with state, reason and message set and the conditions that follow from them."""
+    since = status.state_since if status.state is state and status.state_since else timestamp(now)
+    status = changed(
+        status,
+        state=state,
+        state_since=since,
+        reason=str(reason),
+        message=message,
+        announces_restart=False,
+        observed_generation=generation,
+    )
+    verdicts = {
+        ConditionKind.RUNNING: state is State.RUNNING,
+        ConditionKind.RESTARTING: state is State.RESTARTING,
+        ConditionKind.SUSPENDED: state is State.SUSPENDED,
+        ConditionKind.COMPLETE: state is State.COMPLETE,
+        ConditionKind.FAILED: state is State.FAILED,
+    }
+    current = {condition.type: (condition.status, condition.reason) for condition in status.conditions}
+    for kind, holds in verdicts.items():
+        # Messages contain counters. Following each change would turn every progress update into an immediate write.
+        if current.get(kind) != (str(holds), reason):
+            status = set_condition(status, kind, holds, str(reason), message if holds else "", now)
+    return status
+
+
+def with_condition(
+    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
+) -> JobStatus:
+    """Set a condition only if its value changes, so that it keeps the reason and message of its last transition."""
+    if any(condition.type == kind and condition.status == str(holds) for condition in status.conditions):
+        return status
+    return set_condition(status, kind, holds, reason, message if holds else "", now, **details)
+
+
+def set_condition(
+    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
+) -> JobStatus:
+    """Replace a condition. Its lastTransitionTime is kept unless its value changes."""
+    conditions = {condition.type: condition for condition in status.conditions}
+    previous = conditions.get(kind)
+    since = timestamp(now)
+    if previous is not None and previous.status == str(holds):
+        since = previous.last_transition_time
+    conditions[kind] = Condition(
+        type=str(kind),
+        status=str(holds),
+        reason=reason,
+        message=message,
+        **details,
+        last_transition_time=since,
+        observed_generation=status.observed_generation,
+    )
+    return changed(status, conditions=tuple(conditions[name] for name in sorted(conditions)))
+
+
+def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
+    """Mark the status and all its conditions as current. `kubectl wait` ignores conditions of an older generation."""
+    conditions = status.conditions
+    if any(condition.observed_generation != generation for condition in conditions):
+        conditions = tuple(condition.model_copy(update={"observed_generation": generation}) for condition in conditions)
+    return changed(status, observed_generation=generation, conditions=conditions)
+
+
+def held(status: JobStatus, kind: str) -> Condition | None:
+    """The condition of this kind; None while it does not hold."""
+    return next((one for one in status.conditions if one.type == kind and one.status == "True"), None)
+
+
+def without(status: JobStatus, condition: Condition) -> JobStatus:
+    """For another of its kind, which would change nothing beside it."""
+    return changed(status, conditions=tuple(one for one in status.conditions if one is not condition))
+
+
+def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
+    """S3 has a record of each attempt up to the one that committed last. Those since then stand here alone: where there are too
+    many, the second takes the place of the oldest, which has nothing in S3."""
+    links, committed = [*status.lineage, link], status.last_committed
+    while len(links) > LINEAGE_KEPT:
+        gone = links.pop(0)
+        if committed is None or gone.attempt > committed.attempt:
+            links[0] = links[0].model_copy(
+                update={
+                    "parent": gone.parent,
+                    "restored": gone.restored,
+                    "skips": (*gone.skips, *links[0].skips)[-SKIPS_KEPT:],
+                }
+            )
+    return changed(status, lineage=tuple(links))
+
+
+def has_made_progress(status: JobStatus) -> bool:
+    """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
+    # A new job inherits the last checkpoint of its run before any of its own ranks have started.
+    has_checkpoint = status.last_committed is not None and (status.released or bool(status.ledger))
+    return status.highest_step > 0 or has_checkpoint or status.proven

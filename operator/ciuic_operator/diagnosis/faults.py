@@ -1,0 +1,305 @@
+"""What is wrong with the current attempt, and where. Pure; the planner decides what follows from it.
+
+Only facts count: a pod's or node's state in Kubernetes, or what an agent itself reports. Silence is looked at in `silence`.
+"""
+
+import signal
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from ciuic_api.reasons import Reason
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import AGENT_RESTARTED, STOPPED_EXIT_CODE, AgentState, FailureKind, RankState, Report
+from ciuic_operator.core.model import Pod, World
+
+from . import evictions, gpu_faults
+
+DISRUPTIONS = frozenset(
+    {
+        Reason.POD_DELETED,
+        Reason.POD_EVICTED,
+        Reason.NODE_LOST,
+        Reason.POD_LOST,
+        Reason.PODS_APART,
+        Reason.RESTART_ASKED,
+    }
+)
+"""Not the job's doing: restarts that they cause are free."""
+
+JUDGED = frozenset({Reason.HANG, Reason.PODS_APART, Reason.LOG_RULE})
+"""Said of ranks that live."""
+
+IMAGE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
+CONFIG_REASONS = frozenset({"CreateContainerConfigError", "CreateContainerError", "RunContainerError"})
+RESTART_WAITS = IMAGE_REASONS | CONFIG_REASONS | {"CrashLoopBackOff"}
+"""Of a container that has ended, and does not run again at once."""
+
+EVICTIONS = frozenset(
+    {
+        "Evicted",
+        "Preempting",
+        "PreemptionByScheduler",
+        "EvictionByEvictionAPI",
+        "TerminationByKubelet",
+        "Terminated",
+        "NodeShutdown",
+    }
+)
+"""What Kubernetes says of pods that it ends by itself; the last two where a node shuts down."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault:
+    reason: Reason
+    message: str
+    slot: int | None
+    """None: of the whole job."""
+    rank: int | None = None
+    node: str | None = None
+    incarnation: int | None = None
+    """Of the pod that ended, where it is that."""
+    fingerprint: str = ""
+    kind: FailureKind = FailureKind.OTHER
+    seconds_ago: float = 0.0
+    known_seconds_ago: float = 0.0
+    """Since when the operator could know of it."""
+    evidence: str | None = None
+    """Where more can be read."""
+    checkpoint: CheckpointId | None = None
+    """The checkpoint that could not be restored."""
+    nodes: int = 1
+    """Nodes that failed at once. When there are more, `node` is none."""
+    free: bool = False
+    """Many jobs failed at once."""
+
+    @property
+    def counted(self) -> bool:
+        return self.reason not in DISRUPTIONS and not self.free
+
+
+def faults(world: World) -> list[Fault]:
+    """Faults of the released attempt, the likeliest cause first.
+
+    When one rank dies its peers fail soon after with broken connections: what failed first caused the rest, and what
+    Kubernetes says of a pod explains what its agent says.
+    """
+    status = world.job.status
+    found: list[Fault] = []
+    current, reports = world.current, world.reports
+    steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
+    for slot in _troubled(world):
+        if slot not in current:
+            found.append(pod_fault(world, slot, _just_ended(world, slot)))
+        elif _restart_waits(world, slot):
+            found.append(_container_fault(current[slot], "it ended"))
+        else:
+            known = world.heard[slot].heard_seconds_ago
+            found.extend(
+                replace(fault, seconds_ago=fault.seconds_ago + known, known_seconds_ago=known)
+                for fault in _agent_faults(reports[slot], current[slot], slot, status.attempt, steps)
+            )
+    if found:
+        # What began to end a pod is known before the pod has ended: ranks elsewhere stop for it.
+        leaving = [pod for pod in current.values() if pod.status_reason in EVICTIONS or is_ending(world, pod)]
+        found = [pod_fault(world, pod.slot, pod) for pod in leaving] + found + [*broken_gpus(world)]
+    gone = [fault for fault in found if fault.rank is None]
+    rest = [fault for fault in found if fault.rank is not None]
+    return gone + sorted(
+        rest, key=lambda fault: (-fault.seconds_ago, fault.reason is not Reason.RANK_KILLED, fault.slot)
+    )
+
+
+def _just_ended(world: World, slot: int) -> Pod | None:
+    """What is left of a pod with an earlier failure, for its log, says nothing of the one that came after it."""
+    newest = world.newest.get(slot)
+    known = {entry.incarnation for entry in world.job.status.ledger}
+    return newest if newest is not None and newest.incarnation not in known else None
+
+
+def is_ending(world: World, pod: Pod) -> bool:
+    """Its agent was asked to end. A node that shuts down asks for that, and says nothing of it to the API server before."""
+    return pod.uid in world.agents and world.agents[pod.uid].report.ending
+
+
+def _restart_waits(world: World, slot: int) -> bool:
+    """Of the trainer's container. A sidecar's pause, or one that is over, is none: then the agent is heard."""
+    pod, agent = world.current[slot], world.heard.get(slot)
+    is_heard = agent is not None and agent.fresh
+    is_down = pod.exit_code is not None or pod.waiting_reason in RESTART_WAITS
+    return is_down and pod.running_since is None and not is_heard
+
+
+def _troubled(world: World) -> list[int]:
+    """Slots without a pod, and those whose report says more than that all ranks run: none, nearly always."""
+    current, reports, slots = world.current, world.reports, range(world.job.spec.nodes)
+    attempt, running = world.job.status.attempt, AgentState.RUNNING
+    gone = [slot for slot in slots if slot not in current or _restart_waits(world, slot)]
+    unwell = [
+        slot
+        for slot, report in reports.items()
+        if report.state is not running
+        or report.attempt != attempt
+        or report.failure is not None
+        or report.restore_failed is not None
+    ]
+    ended = [slot for slot, report in reports.items() for rank in report.ranks if rank.exit_code is not None]
+    return sorted(slot for slot in {*gone, *unwell, *ended} if slot in slots)
+
+
+def failed_check(report: Report) -> str:
+    """What the agent found first when it looked at its pod before any rank; empty when all is as asked for."""
+    problems = report.preflight.problems if report.preflight is not None else ()
+    return problems[0].full_message if problems else ""
+
+
+def unusable(report: Report) -> str:
+    """Why no rank can run in this pod; empty when one can."""
+    return failed_check(report) or gpu_faults.broken(report)
+
+
+def broken_gpus(world: World) -> Iterator[Fault]:
+    """GPUs that no process can use any more: where ranks fail, anywhere, or stand still beside one, it is the cause."""
+    for slot, report in world.reports.items():
+        if report.gpu_faults and report.attempt == world.job.status.attempt and (why := gpu_faults.broken(report)):
+            pod = world.current[slot]
+            message = f"{why} ({pod.place})"
+            yield Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
+
+
+def pod_fault(world: World, slot: int, dead: Pod | None) -> Fault:
+    """`dead`: the newest pod of the slot, or one that is about to end."""
+    if dead is None:
+        return Fault(
+            reason=Reason.POD_DELETED, slot=slot, message=f"the pod of slot {slot} is gone", fingerprint="gone"
+        )
+    node = world.nodes.get(dead.node or "")
+    where = f"pod {dead.name} (slot {slot}, node {dead.node or 'none'})"
+    why = f": {dead.exit_message}" if dead.exit_message else ""
+    # Of a node that is away, or one that somebody has put there.
+    by_taint = dead.status_reason == "DeletionByTaintManager"
+    has_no_node = dead.status_reason == "DeletionByPodGC"  # it was taken out of the cluster
+    if remedy := evictions.remedy(dead.status_message):
+        reason, verb = Reason.STORAGE_EXCEEDED, f"was evicted: {dead.status_message.rstrip('.')}; {remedy}"
+    elif dead.status_reason in EVICTIONS:
+        why = f": {dead.status_message}" if dead.status_message else why
+        reason, verb = Reason.POD_EVICTED, f"was evicted ({dead.status_reason}){why}"
+    elif has_no_node or (node is not None and node.unreachable) or (by_taint and (node is None or not node.ready)):
+        reason, verb = Reason.NODE_LOST, "is lost with its node"
+    elif dead.deleting and node is not None and node.leaving:
+        reason, verb = Reason.POD_EVICTED, f"has left its node, which is about to go (taint {node.leaving})"
+    elif by_taint:
+        reason, verb = Reason.POD_EVICTED, "was evicted for a taint of its node"
+    elif dead.deleting:
+        reason, verb = Reason.POD_DELETED, "was deleted"
+    elif is_ending(world, dead):
+        reason, verb = Reason.POD_DELETED, "was asked to end"
+    else:
+        reason, verb = Reason.POD_FAILED, f"ended in phase {dead.phase}{why}"
+    return Fault(
+        reason=reason,
+        slot=slot,
+        node=dead.node,
+        incarnation=dead.incarnation,
+        message=f"{where} {verb}",
+        fingerprint=f"{reason}/{dead.phase}",
+    )
+
+
+def _container_fault(pod: Pod, why: str) -> Fault:
+    """`why` where Kubernetes does not know better."""
+    why = pod.exit_message or why
+    kind = FailureKind.OTHER
+    if pod.oom_killed:
+        kind = FailureKind.OUT_OF_MEMORY
+        why += "; raise limits.memory of the trainer container in spec.podTemplate"
+    message = f"the container ({pod.place}) was restarted and its ranks are gone: {why}"
+    return Fault(
+        reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent", kind=kind
+    )
+
+
+def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
+    """`steps` is the number after which the built-in trainer is done; 0 for a script, whose exit code is its word."""
+    where = pod.place
+    if report.attempt < attempt:
+        # A released attempt was reported by every agent; one that fell behind it lost its ranks and its memory of them.
+        message = f"the agent ({where}) started anew and its ranks are gone"
+        return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, message=message, fingerprint="agent")]
+    if report.attempt > attempt:
+        return []
+    if report.restore_failed is not None:
+        checkpoint = report.restore_failed.checkpoint
+        message = f"checkpoint {checkpoint} could not be restored ({where}): {report.restore_failed.why}"
+        return [
+            Fault(
+                reason=Reason.RESTORE_FAILED,
+                slot=slot,
+                node=pod.node,
+                message=message,
+                fingerprint=restore_fingerprint(checkpoint),
+                checkpoint=checkpoint,
+            )
+        ]
+    failure = report.failure
+    if failure is not None and failure.reason == AGENT_RESTARTED:
+        return [_container_fault(pod, failure.message)]
+    dead = [
+        rank for rank in report.ranks if rank.exit_code not in (None, 0) or (rank.exit_code == 0 and rank.step < steps)
+    ]
+    faults = [_rank_fault(rank, report, pod, slot, where, steps) for rank in dead]
+    if not faults and failure is not None:
+        faults = [
+            Fault(
+                reason=Reason.RANK_FAILED,
+                slot=slot,
+                rank=failure.rank,
+                node=pod.node,
+                message=f"{failure.message} ({where})",
+                fingerprint=failure.fingerprint or failure.reason,
+                kind=failure.kind,
+                seconds_ago=failure.at_seconds_ago,
+            )
+        ]
+    if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
+        message = f"ranks ended without an exit code ({where})"
+        faults = [
+            Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, message=message, fingerprint="no exit code")
+        ]
+    return faults
+
+
+def restore_fingerprint(checkpoint: CheckpointId) -> str:
+    return f"restore/{checkpoint}"
+
+
+def _rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, where: str, steps: int) -> Fault:
+    failure = report.failure
+    mine = failure is not None and failure.rank in (None, rank.rank)
+    code = rank.exit_code or 0
+    if code < 0:
+        reason, verb = Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
+    elif code == STOPPED_EXIT_CODE:
+        reason, verb = Reason.RANK_STOPPED, "stopped as asked by a signal"
+    elif code == 0:
+        reason, verb = Reason.RANK_STOPPED, "ended before its last step"
+    else:
+        reason, verb = Reason.RANK_FAILED, f"ended with exit code {code}"
+    after = f" after step {rank.step}" if steps or rank.step else ""
+    cause = f": {failure.cause}" if failure is not None and mine and failure.cause else ""
+    return Fault(
+        reason=reason,
+        slot=slot,
+        rank=rank.rank,
+        node=pod.node,
+        message=f"rank {rank.rank} ({where}) {verb}{after}{cause}",
+        fingerprint=(failure.fingerprint if failure is not None and mine else "") or f"{reason}/{code}",
+        kind=failure.kind if failure is not None else FailureKind.OTHER,
+        seconds_ago=failure.at_seconds_ago if failure is not None and mine else 0.0,
+    )
+
+
+def signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"

@@ -1,0 +1,267 @@
+"""Pods and nodes of the API server as the operator's own small values. Parsed once, where they come in; used by `watches`.
+
+Partial structs: what is not named here is skipped by the decoder, so that a pod costs microseconds and a kilobyte.
+"""
+
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+
+import msgspec
+
+from ciuic_api import names
+from ciuic_operator.core.model import Job, Node, Pod
+
+
+class _Json(msgspec.Struct, frozen=True, rename="camel"):
+    pass
+
+
+class _Owner(_Json, frozen=True):
+    uid: str
+    controller: bool = False
+
+
+class _Meta(_Json, frozen=True):
+    name: str
+    uid: str
+    resource_version: str
+    namespace: str = ""
+    labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
+    owner_references: tuple[_Owner, ...] = ()
+    creation_timestamp: datetime | None = None
+    deletion_timestamp: datetime | None = None
+
+
+class _Waiting(_Json, frozen=True):
+    reason: str = ""
+    message: str = ""
+
+
+class _Terminated(_Json, frozen=True):
+    started_at: datetime | None = None
+    finished_at: datetime | None = None
+    exit_code: int = 0
+    reason: str = ""
+    message: str = ""
+
+
+class _Running(_Json, frozen=True):
+    started_at: datetime | None = None
+
+
+class _State(_Json, frozen=True):
+    running: _Running | None = None
+    waiting: _Waiting | None = None
+    terminated: _Terminated | None = None
+
+
+class _Container(_Json, frozen=True):
+    name: str
+    restart_count: int = 0
+    state: _State = _State()
+    last_state: _State = _State()
+
+
+class _Condition(_Json, frozen=True):
+    type: str
+    status: str
+    reason: str = ""
+    message: str = ""
+
+
+class _PodStatus(_Json, frozen=True):
+    phase: str = "Pending"
+    reason: str = ""
+    message: str = ""
+    conditions: tuple[_Condition, ...] = ()
+    container_statuses: tuple[_Container, ...] = ()
+    init_container_statuses: tuple[_Container, ...] = ()
+
+
+class _PodSpec(_Json, frozen=True):
+    node_name: str = ""
+
+
+class _Pod(_Json, frozen=True):
+    metadata: _Meta
+    spec: _PodSpec = _PodSpec()
+    status: _PodStatus = _PodStatus()
+
+
+class _Taint(_Json, frozen=True):
+    key: str
+    effect: str
+
+
+class _NodeSpec(_Json, frozen=True):
+    unschedulable: bool = False
+    taints: tuple[_Taint, ...] = ()
+
+
+class _NodeStatus(_Json, frozen=True):
+    conditions: tuple[_Condition, ...] = ()
+    allocatable: dict[str, str] = {}
+
+
+class _Node(_Json, frozen=True):
+    metadata: _Meta
+    spec: _NodeSpec = _NodeSpec()
+    status: _NodeStatus = _NodeStatus()
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class PodRecord:
+    uid: str
+    version: int
+    """resourceVersion: a later write of the same kind of object has a greater one."""
+    namespace: str
+    job: str
+    """Name in the label ciuic.io/job."""
+    owner: str
+    """UID of the controlling owner; empty for a pod that nobody owns (any more)."""
+    pod: Pod
+
+    def belongs_to(self, job: Job) -> bool:
+        """Return whether this pod is one of the job's rank pods or spares.
+
+        Anyone who can create a pod chooses its labels and owner references. They count only inside the job's own
+        namespace, and only with an incarnation that the operator has issued.
+        """
+        return (
+            (self.namespace, self.job, self.owner) == (job.namespace, job.name, job.uid)
+            and self.pod.slot != names.NO_SLOT
+            and 0 <= self.pod.incarnation < job.status.next_incarnation
+        )
+
+
+POD_INDEXES: Mapping[str, Callable[[PodRecord], Hashable]] = {
+    "job": lambda record: (record.namespace, record.job),
+    "slot": lambda record: (record.namespace, record.job, record.pod.slot),
+    "node": lambda record: record.pod.node,
+}
+"""The indexes of the pod cache. Keys that come from labels include the namespace, which a tenant cannot forge."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NodeRecord:
+    uid: str
+    version: int
+    node: Node
+
+
+_decode_pod = msgspec.json.Decoder(_Pod).decode
+_decode_node = msgspec.json.Decoder(_Node).decode
+UNREACHABLE_TAINTS = frozenset({"node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"})
+LEAVING_TAINTS = frozenset(
+    {
+        "ToBeDeletedByClusterAutoscaler",
+        "karpenter.sh/disrupted",
+        "karpenter.sh/disruption",  # before its version 1
+        "aws-node-termination-handler/spot-itn",
+        "aws-node-termination-handler/scheduled-maintenance",
+        "aws-node-termination-handler/asg-lifecycle-termination",
+        "cloud.google.com/impending-node-termination",
+        "remediator.kubernetes.azure.com/unschedulable",
+        "aks-node-termination-handler/preempt",
+        "aks-node-termination-handler/terminate",
+    }
+)
+"""Set some minutes or seconds before a node is taken away. Not those that only say that it might be."""
+PASSING_TAINTS = "node.kubernetes.io/"
+"""Kubernetes sets them by what it sees of a node: they say how it is, not for whom it is."""
+
+
+def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
+    """Raises msgspec.DecodeError when `raw` is no pod."""
+    pod = _decode_pod(raw)
+    meta = pod.metadata
+    container, init = _trainer(pod), next((c for c in pod.status.init_container_statuses if c.state.waiting), None)
+    waiting, ended = container.state.waiting, container.state.terminated
+    if init is not None and (waiting is None or waiting.reason in ("PodInitializing", "")):
+        waiting = init.state.waiting
+    last_exit = ended or container.last_state.terminated
+    scheduled, disrupted = _condition(pod, "PodScheduled"), _condition(pod, "DisruptionTarget")
+    return PodRecord(
+        uid=meta.uid,
+        version=int(meta.resource_version),
+        namespace=meta.namespace,
+        job=meta.labels.get(names.LABEL_JOB, ""),
+        owner=next((owner.uid for owner in meta.owner_references if owner.controller), ""),
+        pod=Pod(
+            name=meta.name,
+            uid=meta.uid,
+            slot=names.slot_of(meta.labels.get(names.LABEL_SLOT)),
+            incarnation=_number(meta.labels.get(names.LABEL_INCARNATION)),
+            avoids=names.node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
+            hub=meta.annotations.get(names.ANNOTATION_HUB, ""),
+            phase=pod.status.phase,
+            node=pod.spec.node_name or None,
+            deleting=meta.deletion_timestamp is not None,
+            created_at=meta.creation_timestamp,
+            running_since=container.state.running.started_at if container.state.running else None,
+            waiting_reason=waiting.reason if waiting else "",
+            waiting_message=waiting.message if waiting else "",
+            unschedulable=scheduled.message if scheduled and scheduled.status == "False" else "",
+            status_reason=pod.status.reason or (disrupted.reason if disrupted and disrupted.status == "True" else ""),
+            status_message=pod.status.message.strip(),
+            exit_message=_exit_message(container),
+            oom_killed=last_exit is not None and last_exit.reason == "OOMKilled",
+            exit_code=ended.exit_code if ended is not None else None,
+            ran_seconds=_seconds(ended.started_at, ended.finished_at) if ended is not None else 0.0,
+            restarts=container.restart_count,
+        ),
+    )
+
+
+def _seconds(since: datetime | None, until: datetime | None) -> float:
+    return (until - since).total_seconds() if since is not None and until is not None else 0.0
+
+
+def node_record(raw: bytes | msgspec.Raw) -> NodeRecord:
+    """Raises msgspec.DecodeError when `raw` is no node."""
+    node = _decode_node(raw)
+    ready = next((c.status == "True" for c in node.status.conditions if c.type == "Ready"), False)
+    unreachable = any(t.key in UNREACHABLE_TAINTS and t.effect == "NoExecute" for t in node.spec.taints)
+    meta = node.metadata
+    return NodeRecord(
+        uid=meta.uid,
+        version=int(meta.resource_version),
+        node=Node(
+            name=meta.name,
+            ready=ready,
+            unreachable=unreachable,
+            cordoned=node.spec.unschedulable,
+            leaving=next((t.key for t in node.spec.taints if t.key in LEAVING_TAINTS), ""),
+            likeness=(
+                *sorted(
+                    f"{t.key}:{t.effect}"
+                    for t in node.spec.taints
+                    if not t.key.startswith(PASSING_TAINTS) and t.key not in LEAVING_TAINTS
+                ),
+                *sorted(name for name in node.status.allocatable if "/" in name),
+            ),
+        ),
+    )
+
+
+def _trainer(pod: _Pod) -> _Container:
+    found = (c for c in pod.status.container_statuses if c.name == names.CONTAINER)
+    return next(found, _Container(name=names.CONTAINER))
+
+
+def _condition(pod: _Pod, kind: str) -> _Condition | None:
+    return next((c for c in pod.status.conditions if c.type == kind), None)
+
+
+def _number(text: str | None) -> int:
+    return int(text) if text is not None and text.isdecimal() else -1
+
+
+def _exit_message(container: _Container) -> str:
+    ended = container.state.terminated or container.last_state.terminated
+    if ended is None:
+        return ""
+    how = f"{ended.reason or 'Ended'}, exit code {ended.exit_code}"
+    return f"{how}: {ended.message.strip()}" if ended.message.strip() else how

@@ -1,0 +1,166 @@
+"""What the pods' memory alone holds is brought to S3 before one of them goes while no rank runs. Pure; asked by the rules that
+would make it go, and by `directives`.
+
+Ranks that run write a last checkpoint themselves: `parting`.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.wire.lineage import CheckpointId, on_lineage
+from ciuic_api.wire.messages import Tier
+from ciuic_operator.core.model import Agent, Plan, Pod, World
+from ciuic_operator.core.plan_builders import say, starting_state, waits
+from ciuic_operator.core.status import seconds_since
+from ciuic_operator.diagnosis.faults import unusable
+from ciuic_operator.diagnosis.gpu_faults import broken
+from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS
+from ciuic_operator.pods.builder import GRACE_SECONDS
+
+from .selection import known_attempts, quarantined, sound_copies
+
+SAVED_AT_END_SECONDS = 300
+STALE_SECONDS = 60.0
+"""Uploads that fail for longer than this are said, and not waited for."""
+
+
+def in_memory_alone(world: World) -> CheckpointId | None:
+    """The newest checkpoint of the lineage, where S3 has none as new."""
+    job, newest = world.job, world.job.status.last_checkpoint
+    if newest is None or newest.tier != Tier.MEMORY or not job.has_store or job.status.rollback is not None:
+        return None
+    return CheckpointId(newest.step, newest.attempt)
+
+
+def ending(world: World) -> Mapping[int, Agent]:
+    """By slot, agents of deleted pods that nothing has replaced yet: for as long as they are heard, their memory is there."""
+    gone = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.spec.nodes))
+    last = (pod for pod in gone if world.newest[pod.slot] is pod and pod.uid in world.agents)
+    return {pod.slot: agent for pod in last if (agent := world.agents[pod.uid]).fresh}
+
+
+def saveable(world: World) -> CheckpointId | None:
+    """The same, where every pod has its own part: what only a neighbour has of it, nobody uploads."""
+    newest, agents = in_memory_alone(world), {**ending(world), **world.heard}.values()
+    if newest is None or len(agents) < world.job.spec.nodes:
+        return None
+    everywhere = all(newest in one.report.held and one.heard_seconds_ago < UNREACHABLE_SECONDS for one in agents)
+    return newest if everywhere else None
+
+
+def wanted(world: World, status: JobStatus) -> CheckpointId | None:
+    """What agents are told to bring to S3. `status` is the one to be persisted."""
+    if in_memory_alone(world) in quarantined(status):
+        return None
+    if status.state is State.FAILED:
+        # Whoever applies the job again goes on from there, unless the model had gone wrong.
+        return saveable(world) if all(report.rollback is None for report in world.running) else None
+    if status.state is State.SUSPENDING:
+        return saveable(world) if not ranks_live(world) else None
+    # During a pause the attempt that failed is still the released one.
+    stands = not status.released or status.pause is not None
+    return saveable(world) if stands and status.attempt > 0 and _may_go(world) else None
+
+
+def finish_seconds(status: JobStatus) -> int:
+    """How long agents may bring to S3 what is not there when the job ends. One that is complete has all there."""
+    return SAVED_AT_END_SECONDS if status.state is State.FAILED else GRACE_SECONDS
+
+
+def ranks_live(world: World) -> bool:
+    return any(rank.exit_code is None for report in world.running for rank in report.ranks)
+
+
+def _may_go(world: World) -> bool:
+    """Whether some pod ends, is to leave its node, does not pass its checks, or has a GPU for which its node is rebooted."""
+    return bool(ending(world) or to_leave(world)) or any(unusable(report) for report in world.reports.values())
+
+
+def to_leave(world: World) -> list[Pod]:
+    """Pods on nodes that the job keeps off, as their successors will, or that are about to go."""
+    nodes = {*world.job.keeps_off, *(name for name, node in world.nodes.items() if node.leaving)}
+    return [pod for pod in world.current.values() if pod.node in nodes] if nodes else []
+
+
+def store_is_behind(world: World) -> bool:
+    """Whether S3 has no checkpoint, or an old one, and will not have a newer one soon."""
+    stale = any(
+        one.type == ConditionKind.CHECKPOINT_STALE and one.status == "True" for one in world.job.status.conditions
+    )
+    return world.job.spec.checkpoint is not None and (world.job.status.last_committed is None or stale)
+
+
+def uploads_fail(world: World) -> bool:
+    """Slow ones bring a checkpoint there, too."""
+    uploads = [report.upload for report in world.reports.values()]
+    return any(one.failing_seconds > STALE_SECONDS and not one.goes_on for one in uploads)
+
+
+def waited_seconds(world: World) -> float:
+    """For how long ranks have had to start."""
+    status = world.job.status
+    failed_at = status.last_failure.at if status.last_failure is not None else None
+    return min(
+        (seconds_since(since, world.now) for since in (status.state_since, failed_at) if since is not None), default=0.0
+    )
+
+
+def tried_seconds(world: World) -> float:
+    """The same, as far as S3 has taken checkpoints meanwhile."""
+    stale = (one for one in world.job.status.conditions if one.type == ConditionKind.CHECKPOINT_STALE)
+    return min([waited_seconds(world), *(seconds_since(one.last_transition_time, world.now) for one in stale)])
+
+
+def is_lost_with(world: World, pods: Collection[Pod]) -> bool:
+    """Whether the job would have to go further back without them."""
+    newest = in_memory_alone(world)
+    if newest is None:
+        return False
+    status, going = world.job.status, {pod.slot for pod in pods}
+    left = {slot: report for slot, report in world.reports.items() if slot not in going}
+    tip = status.attempt if status.released else status.parent
+    attempts = known_attempts(status, world.reports[0].run if 0 in world.reports else None)
+    sound = sound_copies(status, left, world.job.spec.nodes)
+    held = on_lineage(sound, tip, attempts) if tip is not None else []
+    return not held or held[0] < newest
+
+
+def ending_pods(world: World) -> Plan | None:
+    """One that is drained while no rank runs has time to end, too. Its successor would have to go further back."""
+    slots = ending(world)
+    if not slots:
+        return None
+    going = [world.newest[slot] for slot in slots]
+    return saved_first(world, going) if is_lost_with(world, going) else None
+
+
+def saved_first(world: World, pods: Sequence[Pod]) -> Plan | None:
+    """What is waited for before `pods` go, with which something would be lost. None: it is not to be had."""
+    status, newest = world.job.status, in_memory_alone(world)
+    if uploads_fail(world):
+        ruined = next((pod for pod in pods if is_ruined(world, pod)), None)
+        if ruined is None:
+            return None
+        message = (
+            f"pod {ruined.name} can run no ranks, and S3 does not take checkpoint {newest}, of which it holds a part"
+        )
+        return waits(world, Reason.WAITING_FOR_STORE, f"{message}: it is replaced once S3 has that")
+    if not world.reconnecting and (saveable(world) is None or tried_seconds(world) >= STARTING_SECONDS):
+        return None
+    message = f"checkpoint {newest} is in the pods' memory alone: it is brought to S3 before pod {pods[0].name} goes"
+    return say(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
+
+
+def is_ruined(world: World, pod: Pod) -> bool:
+    """No rank can run there, as far as is known: a GPU is broken, the container does not start, or ranks got nowhere twice."""
+    status, agent = world.job.status, world.heard.get(pod.slot)
+    if agent is None:
+        return False
+    silent = not agent.connected and agent.heard_seconds_ago >= UNREACHABLE_SECONDS
+    if broken(agent.report) or (silent and pod.running_since is None and pod.waiting_reason):
+        return True
+    failed = {one.node for one in status.avoided if one.required and not one.going}
+    last = [entry.step for entry in status.ledger if entry.counted][-2:]
+    return pod.node in failed and len(last) == 2 and last[1] <= last[0]

@@ -1,0 +1,1 @@
+"""Planner rules that validate, start, suspend and complete a job."""

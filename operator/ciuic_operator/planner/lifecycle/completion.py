@@ -1,0 +1,118 @@
+"""Rules about the end of a job: deleted, finished, over its deadline, done. Pure."""
+
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.job import CleanPods
+from ciuic_api.status.job import State
+from ciuic_api.wire.lineage import CheckpointId, counts
+from ciuic_api.wire.messages import AgentState, Report
+from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, World
+from ciuic_operator.core.plan_builders import fail, keep_state, say, settled
+from ciuic_operator.core.status import changed, has_made_progress, seconds_since, timestamp
+from ciuic_operator.diagnosis.faults import Fault, faults, is_ending
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, unreachable_pods
+from ciuic_operator.planner.checkpoints.flush import finish_seconds
+from ciuic_operator.planner.checkpoints.selection import known_attempts
+from ciuic_operator.planner.recovery.failure_policy import restart
+from ciuic_operator.planner.recovery.hang import standstill
+
+FINISH_LIMIT_SECONDS = 30.0
+"""How long an agent may take to end after its job has ended, before its pod is deleted."""
+
+
+def deleting(world: World) -> Plan:
+    """Children go by their ownerReferences; nothing of ours holds the job back."""
+    status = world.job.status
+    return Plan(reason=Reason.POD_DELETED, message="the job is being deleted", status=status, recheck_after=3600.0)
+
+
+def finished(world: World) -> Plan:
+    """Agents end by directive, so that pods keep their logs; those that can not hear are deleted after a while."""
+    job, status = world.job, world.job.status
+    over = seconds_since(status.finished_at, world.now)
+    ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pods
+    actions: list[Action] = []
+    uploads = over <= finish_seconds(status) and any(_uploads(world, pod) for pod in world.living)
+    if ttl is not None and over >= ttl and not uploads:
+        actions.append(DeleteJob())
+    for pod in world.pods:
+        ended = pod.phase in ("Succeeded", "Failed")
+        patience = FINISH_LIMIT_SECONDS + (finish_seconds(status) if _uploads(world, pod) else 0)
+        lingers = clean is not CleanPods.NONE and not ended and over > patience
+        if not pod.deleting and ((clean is CleanPods.ALL and ended) or lingers):
+            actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has ended"))
+    living = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
+    recheck = FINISH_LIMIT_SECONDS / 2 if living else 3600.0
+    if ttl is not None:
+        recheck = min(recheck, max(ttl - over, 1.0))
+    return keep_state(world, actions=tuple(actions), recheck_after=recheck)
+
+
+def _uploads(world: World, pod: Pod) -> bool:
+    """As far as is known."""
+    agent = world.agents.get(pod.uid)
+    if agent is None or agent.heard_seconds_ago >= UNREACHABLE_SECONDS:
+        return world.reconnecting
+    return not agent.report.uploads_done
+
+
+def past_deadline(world: World) -> Plan | None:
+    status, policy = world.job.status, world.job.spec.run_policy
+    age = seconds_since(status.started_at, world.now)
+    if policy.active_deadline_seconds is not None and age > policy.active_deadline_seconds:
+        message = f"the job ran for {int(age)} s, longer than runPolicy.activeDeadlineSeconds allows"
+        return fail(world, status, Reason.ACTIVE_DEADLINE, message)
+    limit = policy.startup_deadline_seconds
+    # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
+    if limit is not None and status.state is State.PENDING and age > limit and not has_made_progress(status):
+        message = f"the pods were not ready after {int(age)} s: {status.message}"
+        return fail(world, status, Reason.STARTUP_DEADLINE, message)
+    return None
+
+
+def succeeded(world: World) -> Plan | None:
+    """Complete only when the last checkpoint is safe: until then the pods that hold it stay."""
+    status, reports = world.job.status, world.reports
+    steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
+    if 0 < steps <= _safe_step(world):
+        found = faults(world)
+        if (found and not any(fault.checkpoint for fault in found)) or standstill(world) or unreachable_pods(world):
+            # What is lost after that needs no restart, and who never ends, or is not heard, holds nothing that is needed.
+            return _complete(world, "the last step's checkpoint is in S3")
+    if len(reports) < world.job.spec.nodes:
+        return None
+    if not steps and any(is_ending(world, pod) for pod in world.current.values()):
+        return None  # a script that is asked to end may do so with exit code 0, in the middle of its work
+    if not all(_ended_well(report, status.attempt, steps) for report in reports.values()):
+        return None
+    if not all(report.uploads_done for report in reports.values()):
+        message = "all ranks ended well; the last checkpoint is being uploaded"
+        return say(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
+    committed = status.last_committed.step if status.last_committed is not None else 0
+    if committed < steps:
+        message = f"all ranks ended well after step {steps}, but the last checkpoint that got into S3 whole is of step {committed}"
+        fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
+        return restart(world, status, fault)
+    return _complete(world, f"all {world.job.spec.world_size} ranks ended well")
+
+
+def _safe_step(world: World) -> int:
+    """Of the last commit, where it is this attempt's: an earlier one may have got further and been given up."""
+    committed, reports = world.job.status.last_committed, world.reports
+    if committed is None:
+        return 0
+    attempts = known_attempts(world.job.status, reports[0].run if 0 in reports else None)
+    mine = counts(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
+    return committed.step if mine else 0
+
+
+def _complete(world: World, message: str) -> Plan:
+    status = changed(settled(world, world.job.status), finished_at=timestamp(world.now))
+    if status.last_committed is not None:
+        message += f"; the last checkpoint is step {status.last_committed.step}"
+    return say(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
+
+
+def _ended_well(report: Report, attempt: int, steps: int) -> bool:
+    ranks = report.ranks
+    ended = report.attempt == attempt and report.state is AgentState.EXITED
+    return ended and bool(ranks) and all(rank.exit_code == 0 and rank.step >= steps for rank in ranks)

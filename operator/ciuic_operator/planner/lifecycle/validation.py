@@ -1,0 +1,56 @@
+"""The rule about specs that cannot run and that the API server could not refuse. Pure."""
+
+from dataclasses import replace
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from ciuic_api.training import memory_estimate
+from ciuic_operator.core.model import Plan, World
+from ciuic_operator.core.plan_builders import say
+from ciuic_operator.core.status import changed, set_condition, with_condition
+from ciuic_operator.pods.builder import memory_tier_problem
+
+NO_PATH = (
+    "spec.checkpoint.path is missing and training needs it to survive a restart; write for example"
+    " s3://my-bucket/deepseek-ckpts"
+)
+"""As the chart's admission policy says it, which may not be installed."""
+
+
+def impossible(world: World) -> Plan | None:
+    """Keep a job Pending while its spec cannot run."""
+    refusal = _find_refusal(world)
+    if refusal is None:
+        return None
+    reason, message = refusal
+    plan = say(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
+    return replace(plan, status=changed(plan.status, started_at=None))  # Deadlines start once the job can run.
+
+
+def update_admitted_condition(world: World, plan: Plan) -> Plan:
+    """Report in the Admitted condition whether the spec can run. This also covers jobs that are created suspended."""
+    refusal = _find_refusal(world)
+    if refusal is None:
+        status = with_condition(plan.status, ConditionKind.ADMITTED, True, "Valid", "", world.now)
+    else:
+        reason, message = refusal
+        status = set_condition(plan.status, ConditionKind.ADMITTED, False, reason, message, world.now)
+    return replace(plan, status=status)
+
+
+def _find_refusal(world: World) -> tuple[Reason, str] | None:
+    """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
+    job, status = world.job, world.job.status
+    if world.pods or (status.attempt > 0 and not job.pod_error):
+        return None
+    problems, checkpoint = job.problems, job.spec.checkpoint
+    if (job.spec.training or checkpoint) and (checkpoint is None or checkpoint.path is None):
+        problems = (*problems, (Reason.INVALID_SPEC, NO_PATH))
+    too_small = memory_tier_problem(job)
+    if too_small is not None:
+        problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
+    if job.spec.training is not None:
+        too_large = memory_estimate.too_large(job.spec.training.resolved(), job.spec.world_size)
+        problems = (*problems, (Reason.INVALID_SPEC, too_large)) if too_large is not None else problems
+    return next(iter(problems), None)

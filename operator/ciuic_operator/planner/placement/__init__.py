@@ -1,0 +1,1 @@
+"""Planner rules that create pods, keep spares and exclude nodes."""

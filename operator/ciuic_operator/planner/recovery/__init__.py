@@ -1,0 +1,1 @@
+"""Planner rules that respond to crashes, hangs, lost pods and drains."""

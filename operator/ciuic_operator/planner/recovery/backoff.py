@@ -1,0 +1,167 @@
+"""Restart backoff.
+
+A failure is correlated when many jobs in one namespace fail together. It does not count toward the job's restart limits, and
+the job restarts with exponential backoff until it has used the total that the chart allows. A job also backs off when it
+repeatedly loses several nodes, and once before the last attempt of a crash loop. See decision 0018.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import TERMINAL, CorrelatedFailure, JobStatus, Pause, State
+from ciuic_operator.core.backoff import backoff_seconds
+from ciuic_operator.core.model import Fleet, Job, Plan, World
+from ciuic_operator.core.plan_builders import say
+from ciuic_operator.core.status import changed, has_made_progress, parse_time, seconds_since, timestamp
+from ciuic_operator.diagnosis.faults import JUDGED, Fault
+
+FAILED_JOBS = 5
+FAILED_SHARE = 0.1
+CORRELATION_WINDOW_SECONDS = 60
+"""Failures are correlated when at least this number and share of a namespace's jobs fail within this time."""
+RECURRENCE_SECONDS = 600
+"""A job that fails again this soon after a correlated failure, without progress, is assumed to fail for the same cause."""
+PAUSE_SECONDS = 60
+LONGEST_PAUSE_SECONDS = 900
+
+
+def paused(world: World, fault: Fault) -> Plan | None:
+    """None when the restart may go on: nothing speaks against it, the pause is over, or somebody asks for it.
+
+    A disruption is not the failure that came again, and what its pod has in memory is saved once no attempt runs.
+    """
+    pause = world.job.status.pause
+    if pause is not None and pause.again and not fault.counted:
+        return None
+    pause = pause or _begun(world, fault)
+    return _waits(world, fault, pause) if pause is not None else None
+
+
+def before_last_try(world: World, fault: Fault) -> Plan | None:
+    """What the job needs may be away for seconds, as a volume is that is mounted anew: three quick tries would all miss it."""
+    if world.job.status.pause is not None:  # it is over
+        return None
+    return _waits(
+        world, fault, _pause(world, PAUSE_SECONDS, "the same failure came twice without progress", again=True)
+    )
+
+
+def _waits(world: World, fault: Fault, pause: Pause) -> Plan | None:
+    job, status = world.job, world.job.status
+    asked = bool(job.restart_asked) and job.restart_asked != status.restart_asked
+    if asked or not job.watchdog:
+        return None
+    left, new = (parse_time(pause.until) - world.now).total_seconds(), status.pause is None
+    if not 0 < left <= LONGEST_PAUSE_SECONDS:  # no pause is longer: the clock was put back since it began
+        return None
+    why = f"{pause.why}: the restart waits until {pause.until}"
+    reason, message = Reason.SITE_FAULT, f"{why}; {fault.message}"
+    if pause.again:
+        reason, message = fault.reason, f"{fault.message}; {why}"
+    status = changed(status, pause=pause)
+    return say(world, status, State.RESTARTING, reason, message, urgent=new, warning=True, recheck_after=left)
+
+
+def is_correlated(world: World, fault: Fault) -> bool:
+    """Return whether the failure is shared with other jobs and therefore exempt from the job's restart limits."""
+    status = world.job.status
+    if status.pause is not None and status.pause.free:
+        return True
+    is_single_disruption = not fault.counted and fault.nodes < 2
+    if is_single_disruption or not has_made_progress(status) or _remaining_backoff_seconds(world) <= 0:
+        return False
+    return _many_jobs_fail(world) or _is_recurrence(world)
+
+
+def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
+    """Add the backoff that ends now to the job's total.
+
+    An immediate restart is charged as the shortest backoff, so the number of exempt restarts is bounded too.
+    """
+    pause, seconds = world.job.status.pause, PAUSE_SECONDS
+    if pause is not None:
+        end = min(world.now, parse_time(pause.until))
+        seconds = max(seconds, round(seconds_since(pause.since, end)))
+    record = CorrelatedFailure(
+        backoff_seconds=_used_backoff_seconds(world) + seconds,
+        last_restart_time=timestamp(world.now),
+        step=world.reached,
+    )
+    return changed(status, correlated_failure=record)
+
+
+def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, Fleet]:
+    """Count the active and the recently failed jobs of each namespace."""
+    active = [job for job in jobs if job.status.attempt > 0 and job.status.state not in (*TERMINAL, State.SUSPENDED)]
+    totals = Counter(job.namespace for job in active)
+    failing = Counter(
+        job.namespace for job in active if has_made_progress(job.status) and _failed_recently(job.status, now)
+    )
+    return {namespace: Fleet(jobs=total, failing=failing[namespace]) for namespace, total in totals.items()}
+
+
+def _failed_recently(status: JobStatus, now: datetime) -> bool:
+    # Only the time of detection counts. If a backoff or its end counted, waiting jobs would keep each other waiting.
+    if status.pause is not None and status.pause.since is not None:
+        return seconds_since(status.pause.since, now) <= CORRELATION_WINDOW_SECONDS
+    if not status.ledger:
+        return False
+    last = status.ledger[-1]
+    waited_milliseconds = last.stages.decide if last.stages is not None else None
+    age_seconds = seconds_since(last.at, now) + (waited_milliseconds or 0) / 1000
+    return (last.counted or last.site) and age_seconds <= CORRELATION_WINDOW_SECONDS
+
+
+def _is_recurrence(world: World) -> bool:
+    # Backoff spreads the restarts out, so during a long outage the jobs no longer fail within the same minute.
+    record = world.job.status.correlated_failure
+    if record is None or world.reached > record.step:
+        return False
+    return seconds_since(record.last_restart_time, world.now) <= RECURRENCE_SECONDS
+
+
+def _used_backoff_seconds(world: World) -> int:
+    """Return the job's total backoff, which resets after progress and one restart window under the normal limits."""
+    job, record = world.job, world.job.status.correlated_failure
+    if record is None:
+        return 0
+    failed_at = parse_time(job.status.pause.since) if job.status.pause and job.status.pause.since else world.now
+    reset_seconds = max(job.watching.restarts.window_seconds, RECURRENCE_SECONDS)
+    has_expired = seconds_since(record.last_restart_time, failed_at) > reset_seconds
+    # A custom script does not have to report steps.
+    has_progressed = world.reached > record.step or job.spec.training is None
+    return 0 if has_expired and has_progressed else record.backoff_seconds
+
+
+def _remaining_backoff_seconds(world: World) -> int:
+    return world.max_correlated_backoff_seconds - _used_backoff_seconds(world)
+
+
+def _begun(world: World, fault: Fault) -> Pause | None:
+    window_seconds, before = world.job.watching.restarts.window_seconds, 0
+    for entry in reversed(world.job.status.ledger):
+        if not entry.site or seconds_since(entry.at, world.now) > window_seconds:
+            break
+        before += 1
+    seconds = round(backoff_seconds(before, PAUSE_SECONDS, LONGEST_PAUSE_SECONDS))
+    # The first restart is immediate, except for stalled ranks: they may resume when the shared cause is resolved.
+    if is_correlated(world, fault) and (before or fault.reason in JUDGED):
+        why = "the job failed again after a correlated failure in its namespace"
+        if _many_jobs_fail(world):
+            why = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
+        return _pause(world, min(seconds, _remaining_backoff_seconds(world)), why, free=True)
+    if fault.nodes > 1 and before and world.max_correlated_backoff_seconds:
+        why = f"{fault.nodes} nodes of the job failed at once, and not for the first time"
+        return _pause(world, min(seconds, world.max_correlated_backoff_seconds), why)
+    return None
+
+
+def _pause(world: World, seconds: float, why: str, *, free: bool = False, again: bool = False) -> Pause:
+    until = timestamp(world.now + timedelta(seconds=seconds))
+    return Pause(since=timestamp(world.now), until=until, why=why, free=free, again=again)
+
+
+def _many_jobs_fail(world: World) -> bool:
+    return world.fleet.failing >= max(FAILED_JOBS, FAILED_SHARE * world.fleet.jobs)

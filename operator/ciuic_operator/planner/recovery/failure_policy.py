@@ -1,0 +1,261 @@
+"""The rule about faults of the released attempt: restart, within budgets, or stop with a reason. Pure."""
+
+from collections.abc import Set
+from dataclasses import replace
+from datetime import timedelta
+
+from ciuic_api.reasons import HARDWARE, Reason
+from ciuic_api.status.goodput import Stages
+from ciuic_api.status.job import (
+    FINGERPRINT_MAX,
+    LEDGER_KEPT,
+    Budget,
+    Failure,
+    JobStatus,
+    LedgerEntry,
+    Quarantined,
+    State,
+)
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind
+from ciuic_operator.core.goodput import moment
+from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
+from ciuic_operator.core.plan_builders import fail, keep_state, next_attempt, say
+from ciuic_operator.core.status import changed, has_made_progress, seconds_since, timestamp
+from ciuic_operator.diagnosis.faults import Fault, faults
+from ciuic_operator.diagnosis.heartbeats import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
+from ciuic_operator.planner.failure_history import list_crash_loop_candidates, prune_history
+from ciuic_operator.planner.placement.node_exclusion import leaves_node
+
+from .backoff import before_last_try, is_correlated, paused, record_correlated_failure
+from .drain import last_checkpoint
+
+CRASH_LOOP_FAILURES = 3
+LASTS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
+"""What has been waited for already, needs somebody, or is the model's own: a pause before the next try changes nothing."""
+PROVEN_SECONDS = 600
+"""Ranks that have run for so long on end may have got somewhere, whether or not they tell."""
+SETTLE_SECONDS = 5.0
+"""How long a failure is looked at before it is blamed on a rank whose peers are not heard of."""
+MISSED_SECONDS = 1.0
+"""Of silence towards the operator and a neighbour alike: more than a late report."""
+OF_A_POD = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
+
+
+def failed(world: World) -> Plan | None:
+    """A fault ends the attempt everywhere: under ZeRO-3 every rank holds a piece of the state."""
+    status = world.job.status
+    found = faults(world)
+    of_ranks = bool(found) and all(fault.rank is not None for fault in found)
+    if of_ranks and (silent := lost_pods(world, SILENT_SECONDS)):
+        return restart(world, status, lost_at_once(silent))
+    if of_ranks and _is_unclear(world, found):
+        return keep_state(world)
+    if found and (message := last_checkpoint(world)):
+        return say(world, status, status.state, Reason.LEAVING, message, recheck_after=1.0)
+    return restart(world, status, _dated(world, found)) if found else None
+
+
+def _is_unclear(world: World, found: list[Fault]) -> bool:
+    """Ranks fail when something happens to their peers: while one's agent is silent of late, or ranks were asked to stop
+    and nobody has said why, the cause is about to be known."""
+    if lost_pods(world, MISSED_SECONDS):
+        return True
+    failed_ago = max(fault.seconds_ago for fault in found)
+    unheard = any(agent.heard_seconds_ago > failed_ago for agent in world.heard.values())
+    if unheard and failed_ago < SETTLE_SECONDS and found[0].kind is FailureKind.PEER_FAILED:
+        return True
+    for slot in world.current:
+        agent = world.heard.get(slot)
+        if agent is None and world.hub_started_seconds_ago < RECONNECT_SECONDS:
+            return True
+        if agent is not None and not agent.connected and agent.heard_seconds_ago < SETTLE_SECONDS:
+            return True
+    stopped = [
+        rank.unmoved_seconds
+        for report in world.reports.values()
+        for rank in report.ranks
+        if rank.exit_code == STOPPED_EXIT_CODE
+    ]
+    return (
+        all(fault.reason is Reason.RANK_STOPPED for fault in found) and 0 < min(stopped, default=0.0) < SETTLE_SECONDS
+    )
+
+
+def asked(world: World) -> Plan | None:
+    """A restart by hand, also without watchdog. Of a job whose ranks do not run nothing is restarted for it."""
+    status, wanted = world.job.status, world.job.restart_asked
+    if not wanted or wanted == status.restart_asked:
+        return None
+    message = f"a restart was asked for ({wanted})"
+    fault = Fault(reason=Reason.RESTART_ASKED, slot=None, message=message, fingerprint="asked")
+    return _anew(world, _noted(world, status, fault), fault)
+
+
+def given_up(world: World, fault: Fault, message: str) -> Plan:
+    """The end of the job: a restart would only repeat it."""
+    return fail(world, _noted(world, world.job.status, fault), fault.reason, message)
+
+
+def _dated(world: World, found: list[Fault]) -> Fault:
+    """The cause, at the moment at which the first of the faults happened: the attempt got no further than that."""
+    cause = replace(found[0], seconds_ago=max(fault.seconds_ago for fault in found))
+    if cause.reason is Reason.RESTORE_FAILED and len({one.node for one in found if one.reason is cause.reason}) > 1:
+        cause = replace(cause, node=None)  # the checkpoint is damaged, and no node's memory
+    return at_once(cause, {fault.node for fault in found if fault.reason in OF_A_POD})
+
+
+def at_once(cause: Fault, nodes: Set[str | None]) -> Fault:
+    """Ranks fail because others do. Pods do not: when those of several nodes are lost at once, no node is to blame."""
+    if len(nodes) < 2:
+        return cause
+    return replace(cause, node=None, nodes=len(nodes), message=f"{cause.message}; {len(nodes)} nodes failed at once")
+
+
+def lost_at_once(silent: tuple[Lost, ...]) -> Fault:
+    """Of pods that nobody hears."""
+    pod, seconds = silent[0].pod, silent[0].seconds
+    where = f"pod {pod.name} (slot {pod.slot}, node {pod.node or 'none'})"
+    cause = Fault(
+        reason=Reason.POD_LOST,
+        slot=pod.slot,
+        node=pod.node,
+        message=f"{where} was heard neither by the operator nor by its neighbours for {int(seconds)} s",
+        fingerprint=str(Reason.POD_LOST),
+        seconds_ago=seconds,
+        known_seconds_ago=max(0.0, seconds - LOST_SECONDS),
+    )
+    return at_once(cause, {one.pod.node for one in silent})
+
+
+def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
+    """The next attempt, now or later, or the end of the job: without watchdog, in a crash loop, over the budget."""
+    job = world.job
+    if (waits := paused(world, fault)) is not None:
+        return waits
+    if job.status.pause is not None:  # what it waited for is no time in which nobody knew
+        waited = seconds_since(job.status.pause.since, world.now)
+        since = fault.seconds_ago or waited  # what only Kubernetes says of a pod has no time of its own
+        fault = replace(fault, seconds_ago=since, known_seconds_ago=max(fault.known_seconds_ago, waited))
+    fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, pause=None)
+    if fault.free:
+        status = record_correlated_failure(world, status)
+    status = _noted(world, status, fault)
+    if not job.watchdog:
+        message = (
+            f"{fault.message}; the watchdog is off: delete the job and apply it again, with the label"
+            ' ciuic.io/watchdog: "true" to have it restarted by itself'
+        )
+        return fail(world, status, Reason.WATCHDOG_OFF, message)
+    if (end := hopeless(world, status, fault)) is not None:
+        return end
+    if _is_last_try(world, status, fault) and (waits := before_last_try(world, fault)) is not None:
+        return waits
+    status, excluded, note = leaves_node(world, status, fault)
+    if excluded and status.last_failure is not None:
+        fault = replace(fault, message=fault.message + note)
+        status = changed(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
+    return _anew(world, status, fault)
+
+
+def hopeless(world: World, status: JobStatus, fault: Fault) -> Plan | None:
+    """The end of a job that fails in a loop or too often; `fault` is the newest in the ledger of `status`."""
+    if loop := _crash_loop(world, status):
+        return fail(world, status, Reason.CRASH_LOOP, f"{loop}: {fault.message}")
+    restarts = world.job.watching.restarts
+    if fault.counted and status.budget is not None and status.budget.used > restarts.max:
+        message = (
+            f"more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s:"
+            f" {fault.message}"
+        )
+        return fail(world, status, Reason.RESTART_BUDGET_SPENT, message)
+    return None
+
+
+def _anew(world: World, status: JobStatus, fault: Fault) -> Plan:
+    counts = status.restarts
+    kind = "disruption" if not fault.counted else "hardware" if fault.reason in HARDWARE else "software"
+    updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
+    status = changed(next_attempt(world, status), restarts=counts.model_copy(update=updates))
+    plan = say(
+        world, status, State.RESTARTING, fault.reason, fault.message, urgent=True, warning=True, recheck_after=0.0
+    )
+    return replace(plan, status=changed(plan.status, announces_restart=True))
+
+
+def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
+    """The status with the failure in its ledger, and counted where it counts."""
+    now = timestamp(world.now)
+    known = round(1000 * min(fault.known_seconds_ago, fault.seconds_ago))
+    detected = round(1000 * fault.seconds_ago) - known
+    entry = LedgerEntry(
+        at=now,
+        reason=str(fault.reason),
+        fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
+        kind=fault.kind,
+        counted=fault.counted,
+        site=fault.free or fault.nodes > 1,
+        step=world.reached,
+        slot=fault.slot,
+        rank=fault.rank,
+        node=fault.node,
+        incarnation=fault.incarnation,
+        attempt=status.attempt,
+        failed_at=moment(world.now - timedelta(seconds=fault.seconds_ago)),
+        stages=Stages(detect=detected, decide=known),
+    )
+    failure = Failure(
+        reason=str(fault.reason),
+        message=fault.message,
+        slot=fault.slot,
+        rank=fault.rank,
+        node=fault.node,
+        at=now,
+        attempt=status.attempt,
+        evidence=fault.evidence,
+        detected_seconds=detected // 1000,
+    )
+    ledger, before = status.ledger, status.last_failure
+    if ledger and before is not None and before.evidence is not None:
+        ledger = (*ledger[:-1], ledger[-1].model_copy(update={"evidence": before.evidence}))
+    status = changed(status, last_failure=failure, ledger=prune_history((*ledger, entry)))
+    if fault.checkpoint is not None:
+        bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, why=fault.message)
+        status = changed(status, quarantined=(*status.quarantined, bad))
+    return charged(world, status) if fault.counted else status
+
+
+def charged(world: World, status: JobStatus) -> JobStatus:
+    """Count one more restart and forget those that have left the sliding window."""
+    window_seconds = world.job.watching.restarts.window_seconds
+    times = status.budget.times if status.budget is not None else ()
+    # A time in the future means that the clock was set back. Its real age is unknown, so it does not count.
+    recent = [time for time in times if 0 <= seconds_since(time, world.now) <= window_seconds]
+    return changed(status, budget=Budget(times=(*recent, timestamp(world.now))))
+
+
+def _crash_loop(world: World, status: JobStatus) -> str:
+    """How often the same failure came while no attempt got further than the first of them, or more often different ones did:
+    which rank of a thousand is the first to say something varies. Empty: that is no loop yet."""
+    return _got_nowhere(world, status, CRASH_LOOP_FAILURES) or _got_nowhere(world, status, LEDGER_KEPT, alike=False)
+
+
+def _is_last_try(world: World, status: JobStatus, fault: Fault) -> bool:
+    """Whether one more failure like this, the newest in the ledger, is a crash loop of a job that has got somewhere before.
+    Of others the author waits for the answer."""
+    may_pass = fault.counted and fault.reason not in LASTS
+    return may_pass and has_made_progress(status) and bool(_got_nowhere(world, status, CRASH_LOOP_FAILURES - 1))
+
+
+def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True) -> str:
+    """Said of the last `count` failures; empty when there are less, or something came of an attempt between them."""
+    recent = list_crash_loop_candidates(status)[-count:]
+    if len(recent) < count or (alike and len({entry.fingerprint for entry in recent}) > 1):
+        return ""
+    if any(entry.step > recent[0].step for entry in recent):
+        return ""
+    if world.job.spec.training is not None:
+        return f"{count} times without progress past step {recent[0].step}"
+    # Whether a script gets anywhere is not known: only failures that follow each other closely are a loop.
+    window_seconds = world.job.watching.restarts.window_seconds
+    is_close = alike and seconds_since(recent[0].at, world.now) <= window_seconds
+    return f"{count} times in {window_seconds} s" if is_close else ""

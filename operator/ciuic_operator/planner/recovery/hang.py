@@ -1,0 +1,259 @@
+"""The rule about ranks that live and do not move: evidence first, then, with a second signal or much later, a restart. Pure.
+
+Only fresh reports of every slot count. As long as one rank may rightly be where it is, all others may wait for it.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Judgement
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import AgentState, Evidence, Stack
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.core.model import Plan, World
+from ciuic_operator.core.plan_builders import say
+from ciuic_operator.core.status import changed, held, seconds_since, timestamp, with_condition, without
+from ciuic_operator.diagnosis import gpu_faults, hang_attribution
+from ciuic_operator.diagnosis.faults import Fault, broken_gpus
+from ciuic_operator.diagnosis.heartbeats import cut
+
+from .failure_policy import restart
+
+EVIDENCE_SECONDS = 10.0
+"""How long stacks are waited for before it is decided without them."""
+LIVING = (AgentState.RUNNING, AgentState.EXITED)
+"""Of agents whose ranks train, or have done so."""
+WITHOUT_CULPRIT = 3.0
+"""Without a second signal a standstill counts as a hang after this many times its limit."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Standstill:
+    """Of the rank that is the least past its limit."""
+
+    rank: int
+    phase: Phase
+    seconds: float
+    limit_seconds: float
+
+
+def standstill(world: World) -> Standstill | None:
+    """None as long as some rank moves, may stand where it stands, or is not known. Ranks that are done wait for nobody."""
+    status, heard = world.job.status, world.heard
+    if len(heard) < world.job.spec.nodes:
+        return None
+    least: Standstill | None = None
+    for agent in heard.values():
+        report = agent.report
+        if not agent.fresh:
+            return None
+        if report.attempt != status.attempt or report.state not in LIVING or not report.ranks:
+            return None
+        for rank in report.ranks:
+            if rank.exit_code == 0:
+                continue
+            limit = world.limit_seconds(rank.phase)
+            if rank.exit_code is not None or rank.unmoved_seconds < limit:
+                return None
+            if least is None or rank.unmoved_seconds / limit < least.seconds / least.limit_seconds:
+                least = Standstill(rank=rank.rank, phase=rank.phase, seconds=rank.unmoved_seconds, limit_seconds=limit)
+    return least
+
+
+def may_last(world: World) -> bool:
+    """A standstill that was seen, while some agent is late: nothing says that it is over before a rank moves."""
+    if world.job.status.evidence_since is None or all(agent.fresh for agent in world.heard.values()):
+        return False
+    ranks = [rank for agent in world.heard.values() if agent.fresh for rank in agent.report.ranks]
+    return all(rank.exit_code == 0 or rank.unmoved_seconds >= world.limit_seconds(rank.phase) for rank in ranks)
+
+
+def seconds_to_limit(world: World) -> float:
+    """No standstill is judged before so many seconds are over: what the first rank that may stand where it is has left."""
+    for agent in world.heard.values():
+        if not agent.fresh:
+            return math.inf
+        for rank in agent.report.ranks:
+            if rank.exit_code is not None:
+                continue
+            left = world.limit_seconds(rank.phase) - rank.unmoved_seconds - agent.heard_seconds_ago
+            if left > 0:
+                return left
+    return 0.0
+
+
+def hanging(world: World) -> Plan | None:
+    if (broken := _beside_a_broken_gpu(world)) is not None:
+        status, evidence = evidence_of(world)
+        if evidence is None:
+            return asks(world, status, broken.message)
+        known = seconds_since(status.evidence_since, world.now)
+        return restart(
+            world, status, replace(broken, known_seconds_ago=known, evidence=place_of(evidence, broken.slot))
+        )
+    found = standstill(world)
+    if found is None:
+        return None
+    status, job = world.job.status, world.job
+    said = (
+        f"no rank has moved for {int(found.seconds)} s (phase {found.phase}, limit {int(found.limit_seconds)} s,"
+        f" step {world.reached})"
+    )
+    status, evidence = evidence_of(world)
+    if evidence is None:
+        return asks(world, status, said)
+    stacks = [stack for one in evidence.values() for stack in one.stacks]
+    verdict = _verdict(world, stacks)
+    fault = _driver_fault(world, said, verdict) or _network_fault(world, found, said)
+    if fault is None and _storage_is_away(world, stacks, verdict):
+        message = (
+            f"no rank has moved since step {world.reached}: ranks wait for files; look whether the storage answers, they go on"
+            " when it does"
+        )
+        return _stalled(world, status, message)
+    if fault is None and verdict is None and found.seconds < WITHOUT_CULPRIT * found.limit_seconds:
+        wait = WITHOUT_CULPRIT * found.limit_seconds
+        message = f"{said}; their stacks name nobody, it counts as a hang after {int(wait)} s"
+        return _stalled(world, status, message)
+    fault = fault or _fault(world, said, verdict)
+    if not job.watchdog:
+        return _stalled(world, status, f"{fault.message}; the watchdog is off, nothing is restarted", fault)
+    if not job.ends_living_ranks(Judgement.HANG):
+        message = f"{fault.message}; the watchdog's mode for hangs is Notify, nothing is restarted"
+        return _stalled(world, status, message, fault)
+    known = seconds_since(status.evidence_since, world.now)
+    place = place_of(evidence, fault.slot)
+    fault = replace(fault, seconds_ago=found.seconds, known_seconds_ago=known, evidence=place)
+    return restart(world, status, fault)
+
+
+def _beside_a_broken_gpu(world: World) -> Fault | None:
+    """The GPU beside which a rank stands still, whoever may rightly do so elsewhere: it will not go on there."""
+    job = world.job
+    if not job.ends_living_ranks(Judgement.GPU_FAULT):
+        return None
+    for fault in broken_gpus(world):
+        beside = world.reports[fault.slot].ranks if fault.slot is not None else ()
+        living = (rank for rank in beside if rank.exit_code is None)
+        still = [rank.unmoved_seconds for rank in living if rank.unmoved_seconds >= world.limit_seconds(rank.phase)]
+        if still or world.quiet_seconds >= gpu_faults.QUIET_SECONDS:
+            return replace(fault, seconds_ago=max(still, default=world.quiet_seconds))
+    return None
+
+
+def evidence_of(world: World) -> tuple[JobStatus, dict[int, Evidence] | None]:
+    """What was kept of ranks that are to be restarted for what they do not do, by slot, and the status with the question for it.
+
+    None while it is collected: by all, or for EVIDENCE_SECONDS.
+    """
+    status = world.job.status
+    if status.evidence_since is None:
+        number = status.evidence_number + 1
+        return changed(status, evidence_number=number, evidence_since=timestamp(world.now)), None
+    asked = (status.attempt, status.evidence_number)
+    found = {
+        slot: report.evidence
+        for slot, report in world.reports.items()
+        if report.evidence is not None and (report.evidence.attempt, report.evidence.number) == asked
+    }
+    # Less than none have passed when the clock was put back: then it is decided without the rest.
+    waits = (
+        len(found) < world.job.spec.nodes and 0 <= seconds_since(status.evidence_since, world.now) < EVIDENCE_SECONDS
+    )
+    return status, None if waits else found
+
+
+def place_of(evidence: Mapping[int, Evidence], slot: int | None) -> str | None:
+    """Where it can be read: that of the slot at fault before any other."""
+    places = {of: one.place for of, one in evidence.items() if one.place}
+    own = places.get(slot) if slot is not None else None
+    return own or next(iter(places.values()), None)
+
+
+def asks(world: World, status: JobStatus, said: str) -> Plan:
+    """For stacks, in `status`. What is said of the standstill, and to whom, waits for them."""
+    new = status.evidence_number != world.job.status.evidence_number
+    message = f"{said}; stacks are being collected"
+    return say(world, status, status.state, Reason.STALLED, message, urgent=new, warning=True, recheck_after=1.0)
+
+
+def _stalled(world: World, status: JobStatus, message: str, fault: Fault | None = None) -> Plan:
+    """Nothing is restarted: not yet, or, with a `fault`, which says who holds the others up, for good."""
+    reason, place = Reason.STALLED, {}
+    if fault is not None:
+        reason, place = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
+        before = held(status, ConditionKind.STALLED)
+        if before is not None and before.reason == Reason.STALLED:  # what was open is settled, and that is news
+            status, place = without(status, before), place | {"evidence": before.evidence}
+    status = with_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **place)
+    return say(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
+
+
+def _verdict(world: World, stacks: list[Stack]) -> hang_attribution.Culprit | None:
+    places = {rank.rank: (rank.step, rank.micro_step) for report in world.reports.values() for rank in report.ranks}
+    return hang_attribution.named(stacks, places)
+
+
+def _storage_is_away(world: World, stacks: list[Stack], verdict: hang_attribution.Culprit | None) -> bool:
+    """No restart brings it back, and three would end the job. Where a single pod of several waits it is the pod's own fault,
+    and what a script does in its phase `data` may be anything."""
+    spec = world.job.spec
+    if spec.training is None or world.job.watching.deadlines.data is not None:
+        return False
+    if len({rank // spec.ranks_per_node for rank in hang_attribution.wait_for_storage(stacks)}) >= min(2, spec.nodes):
+        return True
+    ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)
+    return verdict is None and all(rank.phase == Phase.DATA for rank in ranks)
+
+
+def _driver_fault(world: World, said: str, verdict: hang_attribution.Culprit | None) -> Fault | None:
+    """A driver that does not answer holds the ranks up, unless it is a rank elsewhere."""
+    job = world.job
+    if job.ends_living_ranks(Judgement.HANG) and not job.ends_living_ranks(Judgement.GPU_FAULT):
+        return None
+    named = verdict.rank if verdict is not None else None
+    for slot, report in world.reports.items():
+        if (why := gpu_faults.silent(report)) and named in (None, *(rank.rank for rank in report.ranks)):
+            pod = world.current[slot]
+            message = f"{said}: {why} ({pod.place})"
+            return Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
+    return None
+
+
+def _network_fault(world: World, found: Standstill, said: str) -> Fault | None:
+    """Ranks that do not reach each other wait, whoever's stack stands out."""
+    status = world.job.status
+    before = [one for one in status.ledger if one.reason == Reason.PODS_APART and one.step >= world.reached]
+    # A cut that was seen before may have lasted since then.
+    apart = cut(world, found.seconds, math.inf if before else found.limit_seconds)
+    if apart is None:
+        return None
+    fault = Fault(reason=Reason.PODS_APART, slot=None, message="", fingerprint="apart")
+    pod = world.current[apart.alone] if apart.alone is not None else None
+    tried = {one.node for one in before if pod is not None and one.slot == pod.slot}
+    if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):
+        # Where another node did not help, or there is none, it is the network of several.
+        names = " and ".join(f"{one.name} (node {one.node})" for one in map(world.current.__getitem__, apart.slots))
+        return replace(fault, nodes=2, message=f"{said}: pods {names} do not reach each other")
+    message = f"{said}: those beside it do not reach pod {pod.name} (node {pod.node}), and the operator does"
+    return replace(fault, slot=pod.slot, node=pod.node, message=message)
+
+
+def _fault(world: World, said: str, verdict: hang_attribution.Culprit | None) -> Fault:
+    if verdict is None or verdict.rank is None:
+        why = verdict.why if verdict is not None else "nobody stands out"
+        fingerprint = f"Hang/{verdict.place if verdict is not None else 'nobody'}"
+        return Fault(reason=Reason.HANG, slot=None, message=f"{said}: {why}", fingerprint=fingerprint)
+    slot = verdict.rank // world.job.spec.ranks_per_node
+    pod = world.current[slot]
+    return Fault(
+        reason=Reason.HANG,
+        slot=slot,
+        rank=verdict.rank,
+        node=pod.node,
+        message=f"{said}: rank {verdict.rank} ({pod.place}) holds them up: {verdict.why}",
+        fingerprint=f"Hang/{verdict.place}",
+    )

@@ -1,0 +1,58 @@
+"""The rule about what ranks print, or do not. Where they stand still their stacks are kept before anything is done. Pure."""
+
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.log_rules import SHIPPED, LogAction
+from ciuic_operator.core.model import Plan, World
+from ciuic_operator.core.status import seconds_since
+from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, faults
+from ciuic_operator.diagnosis.heartbeats import lost_pods
+from ciuic_operator.diagnosis.log_rules import Finding, acts, said, unsaid
+
+from .failure_policy import MISSED_SECONDS, given_up, restart
+from .hang import asks, evidence_of, place_of
+
+
+def hopeless(world: World) -> Plan | None:
+    """A line after which no restart helps. It comes before faults: a rank that prints it mostly ends at once. Not where a pod is
+    gone, or about to be known as lost, for which its peers may print anything."""
+    finding = next((finding for finding in said(world) if finding.rule.action is LogAction.FAIL), None)
+    if finding is None or _has_another_cause(world):
+        return None
+    return _acted(world, finding)
+
+
+def _has_another_cause(world: World) -> bool:
+    return bool(lost_pods(world, MISSED_SECONDS)) or any(fault.reason in DISRUPTIONS for fault in faults(world))
+
+
+def logged(world: World) -> Plan | None:
+    spoken = next((finding for finding in said(world) if acts(world.job, finding)), None)
+    if spoken is not None and not _has_another_cause(world):
+        return _acted(world, spoken)
+    silent = next((finding for finding in unsaid(world) if acts(world.job, finding)), None)
+    return _acted(world, silent) if silent is not None else None
+
+
+def _acted(world: World, finding: Finding) -> Plan:
+    status, place, known = world.job.status, None, 0.0
+    if finding.rule.waits or finding.rule in SHIPPED:
+        status, evidence = evidence_of(world)
+        if evidence is None:
+            return asks(world, status, finding.message)
+        place, known = place_of(evidence, finding.slot), seconds_since(status.evidence_since, world.now)
+    pod = world.current.get(finding.slot) if finding.slot is not None else None
+    fault = Fault(
+        reason=Reason.LOG_RULE,
+        slot=finding.slot,
+        rank=finding.rank,
+        node=pod.node if pod is not None else None,
+        message=finding.message,
+        fingerprint=f"{Reason.LOG_RULE}/{finding.rule.name}",
+        kind=finding.kind,
+        seconds_ago=finding.seconds_ago,
+        known_seconds_ago=known,
+        evidence=place,
+    )
+    if finding.rule.action is LogAction.FAIL:
+        return given_up(world.with_status(status), fault, f"{finding.message}; the action of the rule is Fail")
+    return restart(world, status, fault)

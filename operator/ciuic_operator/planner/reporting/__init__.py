@@ -1,0 +1,1 @@
+"""Planner steps that publish progress, conditions and recovery times in the status."""

@@ -1,0 +1,207 @@
+"""What is wrong around a job and changes no decision about it: said in a condition and an event. Pure; part of every plan."""
+
+from dataclasses import replace
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import FINDINGS_KEPT, TERMINAL, Failure, JobStatus, State
+from ciuic_api.wire.messages import Remark, RemarkReason
+from ciuic_operator.core.model import EmitEvent, Plan, World
+from ciuic_operator.core.plan_builders import Notice, with_warning
+from ciuic_operator.core.status import held
+from ciuic_operator.diagnosis.gpu_faults import broken, degraded, silent
+from ciuic_operator.diagnosis.heartbeats import BACK_SECONDS, UNREACHABLE_SECONDS, apart, unheard_pods
+from ciuic_operator.diagnosis.log_rules import acts, said, unsaid
+from ciuic_operator.diagnosis.stragglers import told
+from ciuic_operator.planner.placement import spares
+from ciuic_operator.pods.builder import pod_template_hash
+
+GUARD_REMARKS = frozenset({RemarkReason.STEP_SKIPPED, RemarkReason.LEARNING_RATE_LOWERED})
+PRECISION_REMARKS = frozenset({RemarkReason.PRECISION_UNAVAILABLE})
+RECENT_STEPS = 128
+"""As long as the guards remember a bad step."""
+
+
+def with_warnings(world: World, plan: Plan) -> Plan:
+    plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_unknown_receivers(world)))
+    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_ignored(world)))
+    plan = with_warning(world, plan, ConditionKind.LOG_RULE, _log_rules(world))
+    plan = with_warning(world, plan, ConditionKind.RESOURCES_SHORT, _shortages(world))
+    plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _gpus(world))
+    plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.trouble(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.STEPS_SKIPPED, Notice(_remarks(world, GUARD_REMARKS, RECENT_STEPS)))
+    plan = with_warning(world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_precision(world, plan.status)))
+    plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _slow_rank(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.PODS_APART, _apart(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.AGENTS_ELSEWHERE, Notice(_agents_elsewhere(world)))
+    if not (plan.status.released and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
+        # An operator that has just started has to listen for as long as the one before, to know.
+        plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _unheard(world, plan))
+    return _with_evidence(world, plan)
+
+
+def _with_evidence(world: World, plan: Plan) -> Plan:
+    """An event of its own: where the evidence lies is mostly known after the failure, or the standstill, was told."""
+    before, after = world.job.status, plan.status
+    kept = [
+        (before.last_failure, after.last_failure, "the failure"),
+        (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the standstill"),
+    ]
+    for known, found, what in kept:
+        if found is None or found.evidence is None or (known is not None and known.evidence == found.evidence):
+            continue
+        attempt = found.attempt if isinstance(found, Failure) else after.attempt
+        message = f"what was kept of {what} of attempt {attempt} lies in {found.evidence}"
+        event = EmitEvent(reason=Reason.named(found.reason), message=message)
+        plan = replace(plan, actions=(*plan.actions, event))
+    return plan
+
+
+def _unknown_receivers(world: World) -> str:
+    """Describe the receivers that the job cannot use, without revealing those of other namespaces."""
+    unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
+    if not unknown:
+        return ""
+    known = ", ".join(sorted(world.receivers)) or "none"
+    names = ", ".join(unknown)
+    return (
+        f"spec.alerts names {names}, but namespace {world.job.namespace} may use only these receivers: {known};"
+        " correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers"
+    )
+
+
+def _ignored(world: World) -> str:
+    """Before anything runs these are refused; a job that trains is not stopped for them."""
+    job, status = world.job, world.job.status
+    if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
+        return ""
+    told = [message for _, message in job.problems]
+    if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
+        told.append(
+            "podTemplate was changed while the job runs: new pods have it, the others not; suspend and resume the job"
+        )
+    return "; ".join(told[:4])
+
+
+def _log_rules(world: World) -> Notice:
+    """Report invalid log rules, and triggered rules whose action is only to notify."""
+    invalid = [rule for rule in world.job.watching.log_rules if rule.mistake]
+    triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
+    messages = {f"{rule.name}/invalid": f"{rule.mistake}; it is not followed" for rule in invalid}
+    messages |= {finding.key: finding.message for finding in triggered}
+    if triggered:
+        return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
+    return _combine_findings(messages)
+
+
+def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice:
+    """Join the first few messages, which are keyed by the identifier of their finding."""
+    keys = tuple(messages)[:FINDINGS_KEPT]
+    return Notice("; ".join(messages[key] for key in keys), slot, rank, keys)
+
+
+def _shortages(world: World) -> Notice:
+    """Of the first pod that tells of one: how many others do changes by the second."""
+    short = [(slot, report.shortages) for slot, report in world.reports.items() if report.shortages]
+    if not short:
+        return Notice()
+    slot, sentences = short[0]
+    pod = world.current[slot]
+    others = "; others are short, too" if len(short) > 1 else ""
+    return Notice(f"pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}{others}", slot)
+
+
+def _gpus(world: World) -> Notice:
+    """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
+    messages: dict[str, str] = {}
+    slots: list[int] = []
+    for slot, report in world.reports.items():
+        if not report.gpu_faults:
+            continue
+        pod = world.current[slot]
+        for severity, describe in (("broken", broken), ("degraded", degraded), ("unresponsive", silent)):
+            if description := describe(report):
+                messages[f"{pod.name}/{severity}"] = f"{description} (pod {pod.name}, node {pod.node or 'none'})"
+                slots.append(slot)
+                break
+    return _combine_findings(messages, min(slots, default=None))
+
+
+def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
+    """What rank 0 said of these, in the attempt that runs. Within so many steps, where that is given."""
+    first, status = world.reports.get(0), world.job.status
+    if first is None or not status.released or first.attempt != status.attempt:
+        return ""
+    now = max((rank.step for rank in first.ranks), default=0)
+
+    def is_recent(remark: Remark) -> bool:
+        return steps is None or now - remark.step <= steps
+
+    return "; ".join(one.message for one in first.remarks if one.reason in reasons and is_recent(one))
+
+
+def _precision(world: World, status: JobStatus) -> str:
+    """Each attempt says it anew: what the one before said holds until this one trains."""
+    before = held(status, ConditionKind.PRECISION_UNAVAILABLE)
+    is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
+    return _remarks(world, PRECISION_REMARKS) or ("" if before is None or is_known else before.message)
+
+
+def _slow_rank(world: World, status: JobStatus) -> Notice:
+    """With the figure of when it was told: each new one would be told again."""
+    slow = status.slow_rank
+    said = told(slow)
+    if slow is None or not said:
+        return Notice()
+    before = held(status, ConditionKind.SLOW_RANK)
+    if before is not None and before.rank == slow.rank:
+        return Notice(before.message, before.slot, before.rank)
+    slot = slow.rank // world.job.spec.ranks_per_node
+    pod = world.current.get(slot)
+    where = pod.place if pod is not None else f"slot {slot}"
+    message = f"rank {slow.rank} ({where}) {said}; nothing is restarted for it: `kubectl deepseek avoid-node` keeps off its node"
+    return Notice(message, slot, slow.rank)
+
+
+def _unheard(world: World, plan: Plan) -> Notice:
+    """Beside ranks that run. Those that are to start wait for it, which says so. Without numbers, which change by the second."""
+    runs = plan.status.released and plan.status.state not in TERMINAL
+    unheard = unheard_pods(world) if runs else []
+    if not unheard:
+        return Notice()
+    pod, others = unheard[0], " and others" if len(unheard) > 1 else ""
+    message = (
+        f"the operator has not heard the agent of pod {pod.name} (node {pod.node or 'none'}){others} for more than a minute:"
+        " nothing is restarted for it, but nobody would see a hang of the job; look for what keeps the two apart, as a"
+        " NetworkPolicy"
+    )
+    return Notice(message, pod.slot)
+
+
+def _apart(world: World, status: JobStatus) -> Notice:
+    """Long before ranks that wait for each other count as hanging, which takes ten minutes at their first start."""
+    if not status.released:
+        return Notice()
+    before, found = held(status, ConditionKind.PODS_APART), apart(world, UNREACHABLE_SECONDS)
+    if before is not None and (found is not None or world.silent):
+        return Notice(before.message, before.slot)  # of several pairs another one would be news each time
+    if found is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in found.slots):
+        return Notice()
+    names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, found.slots))
+    message = (
+        f"pods {names} have not reached each other for more than a minute: ranks that do not move wait for that, and no"
+        " copies of checkpoints are kept between the two; look for what keeps them apart, as a NetworkPolicy"
+    )
+    return Notice(message, found.alone)
+
+
+def _agents_elsewhere(world: World) -> str:
+    """After an installation in another place: nothing is restarted for it, but nobody watches either."""
+    if not world.elsewhere:
+        return ""
+    there = ", ".join(sorted({pod.hub.partition("#")[0] or "an unknown address" for pod in world.elsewhere}))
+    names = ", ".join(pod.name for pod in world.elsewhere[:4]) + (", ..." if len(world.elsewhere) > 4 else "")
+    return (
+        f"the agents of {names} look for another installation of the operator at {there}: they train on, and nobody"
+        " sees a failure of theirs; suspend and resume the job to move it to this one"
+    )

@@ -1,0 +1,268 @@
+"""What reports add to the status, and the rule that leaves a healthy job alone. Pure."""
+
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import replace
+from datetime import datetime
+
+from ciuic_api.conditions import ConditionKind, UploadHealth
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import TERMINAL, CheckpointSeen, Condition, Failure, JobStatus, State
+from ciuic_api.wire.lineage import CheckpointId, counts, on_lineage
+from ciuic_api.wire.messages import AgentState, Report, Tier
+from ciuic_operator.core.goodput import milliseconds_since
+from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
+from ciuic_operator.core.phase_timeouts import learned, pace_key
+from ciuic_operator.core.plan_builders import keep_state, say, settled
+from ciuic_operator.core.status import (
+    changed,
+    held,
+    seconds_since,
+    set_condition,
+    set_observed_generation,
+    timestamp,
+    with_condition,
+)
+from ciuic_operator.diagnosis.faults import JUDGED
+from ciuic_operator.diagnosis.heartbeats import seconds_to_silence, unheard_pods
+from ciuic_operator.diagnosis.stragglers import judged
+from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, ending
+from ciuic_operator.planner.checkpoints.selection import known_attempts, sound_copies
+from ciuic_operator.planner.placement.node_exclusion import with_avoided
+from ciuic_operator.planner.recovery.failure_policy import PROVEN_SECONDS
+from ciuic_operator.planner.recovery.hang import may_last, place_of, seconds_to_limit
+
+RECHECK_SECONDS, SOON_SECONDS = 5.0, 0.5
+MOST = 1e15
+
+
+def observed(world: World) -> JobStatus:
+    """The status with what the reports say of steps, checkpoints and readiness. Never goes back on what is persisted."""
+    status, reports = with_avoided(world), world.reports
+    connected = sum(agent.connected for agent in world.heard.values())
+    ready = f"{connected}/{world.job.spec.nodes}"
+    status = set_observed_generation(changed(status, ready=ready), world.job.generation)
+    if not status.released:
+        status = changed(status, restart_asked=world.job.restart_asked)  # the ranks to come run anew anyhow
+    now_running = world.running
+    if world.completed is not None:
+        status = changed(status, highest_step=max(status.highest_step, world.completed))
+    first = reports.get(0)
+    if first is not None and first in now_running and first.metrics is not None:
+        status = _with_metrics(status, first, world.job.spec.training.steps if world.job.spec.training else None)
+    held = {slot: agent.report for slot, agent in ending(world).items()}
+    status = _with_checkpoints(world, status, {**held, **reports})
+    status = _with_paces(world, status, now_running)
+    status = _with_evidence(status, reports)
+    status = changed(status, slow_rank=judged(status.slow_rank, now_running, world.now) if status.released else None)
+    everybody = connected == world.job.spec.nodes
+    if not everybody and world.hub_started_seconds_ago < RECONNECT_SECONDS:
+        return status  # the operator has just started: agents that have not connected again are not lost
+    if reports:  # else nobody is left to say that uploads work again
+        status = _with_uploads(status, *_uploads(world, status, reports.values()), world.now)
+    reason = "AgentsConnected" if everybody else "AgentsMissing"
+    return with_condition(status, ConditionKind.PODS_READY, everybody, reason, "every agent is connected", world.now)
+
+
+def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tuple[UploadHealth, str]:
+    """Reason and message of the condition CheckpointStale."""
+    uploads = [report.upload for report in reports]
+    failing = {slot: one.upload for slot, one in world.reports.items() if one.upload.failing_seconds > STALE_SECONDS}
+    if failing:
+        slot = max(failing, key=lambda one: failing[one].failing_seconds)
+        where = (
+            ""
+            if 2 * len(failing) > len(uploads)
+            else f" for {len(failing)} of {len(uploads)} pods ({world.current[slot].place})"
+        )
+        return (
+            UploadHealth.FAILING,
+            f"S3 has failed{where} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}",
+        )
+    checkpoint, committed = world.job.spec.checkpoint, status.last_committed
+    behind = (status.step or 0) - (committed.step if committed is not None else 0)
+    # Each checkpoint that comes at last says nothing yet: it is over when S3 is less than a minute behind, or has the newest.
+    metrics = world.reports[0].metrics if 0 in world.reports else None
+    pace = (metrics.steps_per_second if metrics is not None else None) or 0.0
+    slow = behind >= STALE_SECONDS * pace and any(one.reason == UploadHealth.SLOW for one in status.conditions)
+    if checkpoint is None or behind < (1 if slow else 2) * checkpoint.every.steps:
+        return UploadHealth.HEALTHY, ""
+    waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
+    if waiting > STALE_SECONDS or slow:
+        message = f"the newest checkpoint in S3 is {behind} steps old, and nothing has come there for {int(waiting)} s"
+        return UploadHealth.SLOW, message
+    return UploadHealth.HEALTHY, ""
+
+
+def _with_uploads(status: JobStatus, reason: UploadHealth, message: str, now: datetime) -> JobStatus:
+    """Update the CheckpointStale condition. If slow uploads start to fail, it gets the new reason and message."""
+    stale = held(status, ConditionKind.CHECKPOINT_STALE)
+    if stale is not None and stale.reason == UploadHealth.SLOW and reason == UploadHealth.FAILING:
+        return set_condition(status, ConditionKind.CHECKPOINT_STALE, True, reason, message, now)
+    return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != UploadHealth.HEALTHY, reason, message, now)
+
+
+def _with_metrics(status: JobStatus, first: Report, total: int | None) -> JobStatus:
+    metrics = first.metrics
+    assert metrics is not None
+    status = changed(status, step=metrics.step, total_steps=total, skipped_steps=metrics.skipped_steps)
+    if metrics.loss is not None:
+        status = changed(status, loss=_short(float(metrics.loss)))
+    if metrics.eval_loss is not None:
+        status = changed(status, eval_loss=_short(float(metrics.eval_loss)))
+    if metrics.tokens_per_second is not None:
+        status = changed(status, tokens_per_second=_whole(metrics.tokens_per_second))
+    if total is not None and metrics.steps_per_second:
+        status = changed(status, eta_seconds=_whole((total - metrics.step) / metrics.steps_per_second))
+    return status
+
+
+def speed_of_now(decided: Plan) -> Plan:
+    """Ranks that do not move have none; and of those that are gone none is slow."""
+    status = decided.status
+    if status.state is State.RUNNING and decided.reason is not Reason.STALLED:
+        return decided
+    slow = None if status.state in (*TERMINAL, State.SUSPENDED) else status.slow_rank
+    return replace(decided, status=changed(status, tokens_per_second=None, eta_seconds=None, slow_rank=slow))
+
+
+def _short(loss: float) -> str:
+    return f"{loss:.4f}" if abs(loss) < 1e6 else f"{loss:.4g}"
+
+
+def _whole(number: float) -> int | None:
+    """None for what nobody measures. The server refuses a whole status for one number that it can not hold."""
+    return int(number) if abs(number) < MOST else None
+
+
+def _with_checkpoints(world: World, status: JobStatus, reports: dict[int, Report]) -> JobStatus:
+    if status.attempt == 0:
+        return status
+    run = reports[0].run if 0 in reports else None
+    tip = status.attempt if status.released else status.parent
+    if tip is None:
+        return status
+    attempts = known_attempts(status, run)
+    committed = list(run.manifests) if run is not None else []
+    if 0 in reports and reports[0].upload.committed is not None:
+        committed.append(reports[0].upload.committed)
+    best = next(iter(on_lineage(committed, tip, attempts)), None)
+    known = status.last_committed
+    given_up = known is not None and not counts(CheckpointId(known.step, known.attempt), tip, attempts)
+    if best is not None and (known is None or best.step > known.step or given_up):
+        status = changed(status, last_committed=_seen(best, Tier.S3, world))
+    nodes = world.job.spec.nodes
+    if len(reports) == nodes or (len(world.current) < nodes and not world.reconnecting):
+        held = next(iter(on_lineage(sound_copies(status, reports, nodes), tip, attempts)), None)
+        status = changed(status, last_checkpoint=_newest(world, status, held))
+    return status
+
+
+def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> CheckpointSeen | None:
+    """Of what every slot holds in memory now and what is in S3. Memory that is gone with its pod does not count."""
+    committed, known = status.last_committed, status.last_checkpoint
+    if held is None or (committed is not None and committed.step >= held.step):
+        return committed
+    seen = _seen(held, Tier.MEMORY, world)
+    return known if known is not None and known.model_copy(update={"at": seen.at}) == seen else seen
+
+
+def _with_paces(world: World, status: JobStatus, reports: list[Report]) -> JobStatus:
+    key = pace_key(world.job.spec)
+    known = status.paces if status.paces_of == key else ()
+    return changed(status, paces=learned(known, reports), paces_of=key)
+
+
+def _with_evidence(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
+    """What an agent kept of the newest failure, or of ranks that stand still, is known a moment later, and that of the slot at
+    fault perhaps last. What was kept of an earlier standstill of the same attempt is of something else."""
+    failure, stalled, number = status.last_failure, held(status, ConditionKind.STALLED), status.evidence_number
+    if failure is not None:
+        numbers = {0, number} if failure.reason in (*JUDGED, Reason.GPU_FAULT) else {0}
+        if place := _place_in(reports, failure, failure.attempt, numbers):
+            status = changed(status, last_failure=failure.model_copy(update={"evidence": place}))
+    if stalled is not None and (place := _place_in(reports, stalled, status.attempt, {number})):
+        found = stalled.model_copy(update={"evidence": place})
+        status = changed(status, conditions=tuple(found if one is stalled else one for one in status.conditions))
+    return status
+
+
+def _place_in(reports: Mapping[int, Report], of: Failure | Condition, attempt: int, numbers: Set[int]) -> str | None:
+    """None: there is none yet, or no better one."""
+    kept = {
+        slot: report.evidence
+        for slot, report in reports.items()
+        if report.evidence is not None
+        and (report.evidence.attempt, report.evidence.number in numbers) == (attempt, True)
+        and (of.evidence is None or slot == of.slot)
+    }
+    return place_of(kept, of.slot)
+
+
+def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> CheckpointSeen:
+    return CheckpointSeen(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
+
+
+def running(world: World) -> Plan:
+    """Nothing is wrong, or nothing is known: a healthy job is left alone, whatever is silent."""
+    status = world.job.status
+    if world.reconnecting or may_last(world):
+        return keep_state(world)
+    if status.evidence_since is not None:  # what was kept is of a standstill that is over, and of no failure to come
+        status = changed(status, evidence_number=status.evidence_number + 1)
+    status = settled(world, status)
+    if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= PROVEN_SECONDS:
+        status = changed(status, proven=True)
+    if status.state is State.RUNNING or _is_moving(world, status):
+        message = f"{_who(world)} train, attempt {status.attempt}"
+        soon = min(seconds_to_limit(world), seconds_to_silence(world))
+        recheck_after = min(RECHECK_SECONDS, max(SOON_SECONDS, soon))
+        return say(
+            world, _recovered(world, status), State.RUNNING, Reason.TRAINING, message, recheck_after=recheck_after
+        )
+    reason, message = Reason.named(status.reason), status.message
+    if waits := _waits_for_checkpoint(world):
+        reason, message = Reason.WAITING_FOR_CHECKPOINT, waits
+    elif reason in (Reason.STALLED, Reason.SITE_FAULT, Reason.WAITING_FOR_CHECKPOINT):  # its ranks move again
+        reason, message = Reason.RESTORING, f"attempt {status.attempt} starts"
+    return say(world, status, status.state, reason, message, recheck_after=5.0)
+
+
+def _who(world: World) -> str:
+    ranks, unheard = world.job.spec.world_size, len(unheard_pods(world))
+    if not unheard:
+        return f"all {ranks} ranks"
+    return f"{ranks - unheard * world.job.spec.ranks_per_node} of {ranks} ranks are heard to"
+
+
+def _waits_for_checkpoint(world: World) -> str:
+    """Of the first pod that has waited for long; empty while none has."""
+    for slot, report in sorted(world.reports.items()):
+        waits = report.restore_waits
+        if waits is not None and waits.seconds > STALE_SECONDS:
+            return f"no rank trains yet: {waits.why} ({world.current[slot].place})"
+    return ""
+
+
+def _is_moving(world: World, status: JobStatus) -> bool:
+    """Every slot runs the attempt, and a step beyond the restored one is completed where steps are known."""
+    reports = world.reports
+    ready = (AgentState.RUNNING, AgentState.EXITED)
+    if len(reports) < world.job.spec.nodes:
+        return False
+    if any(report.attempt != status.attempt or report.state not in ready for report in reports.values()):
+        return False
+    if world.job.spec.training is None:
+        return True
+    start = status.restored.step if status.restored else 0
+    ended = all(report.state is AgentState.EXITED for report in reports.values())
+    return ended or any(rank.step > start for report in reports.values() for rank in report.ranks)
+
+
+def _recovered(world: World, status: JobStatus) -> JobStatus:
+    failure = status.last_failure
+    if failure is None or failure.recovered_seconds is not None:
+        return status
+    if status.attempt != failure.attempt + 1:
+        return status  # a suspension came between, and what that took is no recovery
+    seconds = milliseconds_since(status.ledger[-1].failed_at or failure.at, world.now) // 1000
+    return changed(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

@@ -1,0 +1,1 @@
+"""Construction of rank pods from the job spec and its pod template."""

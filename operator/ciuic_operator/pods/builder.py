@@ -1,0 +1,424 @@
+"""Rank pods as plain dicts. Pure: used by the execution to create them, by golden tests, and by the planner for sizes."""
+
+import hashlib
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from ciuic_api import API_VERSION, KIND, names
+from ciuic_api.schema import quantity_bytes, without_nulls
+from ciuic_api.spec.checkpoint import Checkpoint
+from ciuic_api.spec.job import Prefork
+from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
+from ciuic_api.training import deepspeed_config
+from ciuic_api.training.compatibility import contract
+from ciuic_api.wire import agent_config
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
+from ciuic_operator.core.model import Job, PodBody
+
+from .template_merge import merged
+
+GRACE_SECONDS = 30
+"""The least for ranks to write a last checkpoint on TERM. Where the pod has less, the kubelet's KILL is the limit."""
+TERMINATION_GRACE_SECONDS = 60
+"""Of the pod: the ranks' grace and as much again for the upload."""
+TOLERATION_SECONDS = 10
+TOKEN_SECONDS = 3600
+STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
+MEMORY_BUFFERS = 3
+"""Two alternate, one is pinned while an upload reads it."""
+PEER_BUFFERS = 2
+"""Of the neighbour's shards: one is whole while the other is written."""
+SHARD_OVERHEAD_BYTES = 2 * 1024**2
+"""Buffers, optimizer steps, random states and headers of one rank; measured below 1 MiB for the tiny model."""
+MARKER_BYTES = 16 * 1024**2
+"""Of the volume in pods without checkpoints of ours: the agent notes there which attempt it started."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Platform:
+    """What rank pods must know of the operator and its cluster."""
+
+    hub_url: str
+    hub_ca_pem: str
+    cluster: str
+    chaos: bool = False
+
+    @property
+    def hub(self) -> str:
+        """Where agents connect and whom they trust, in one word to compare by."""
+        return f"{self.hub_url}#{hashlib.sha256(self.hub_ca_pem.encode()).hexdigest()[:12]}"
+
+
+def shard_bytes(job: Job) -> int:
+    """Estimate of one rank's shard: fp32 parameters and two moments, 12 bytes per parameter, split over the world."""
+    if job.spec.training is None:
+        return 0
+    return 12 * job.spec.training.model.outline().parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
+
+
+def memory_tier_bytes(job: Job) -> int:
+    """Size of the memory tier's volume of one pod; 0 without checkpoints."""
+    checkpoint = job.spec.checkpoint
+    if checkpoint is None:
+        return 0
+    if checkpoint.memory.size_limit is not None:
+        return quantity_bytes(checkpoint.memory.size_limit)
+    return (MEMORY_BUFFERS + PEER_BUFFERS * memory_peers(job)) * shard_bytes(job) * job.spec.ranks_per_node
+
+
+def memory_peers(job: Job) -> int:
+    """A pod without neighbours keeps nobody's copies."""
+    checkpoint = job.spec.checkpoint
+    return checkpoint.memory.peers if checkpoint and job.spec.nodes > 1 else 0
+
+
+def memory_tier_problem(job: Job) -> str | None:
+    """A sentence when the volume does not hold all buffers: with fewer no copy is made while S3 is away."""
+    peers = memory_peers(job)
+    shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
+    needed = shards * shard_bytes(job) * job.spec.ranks_per_node
+    given = memory_tier_bytes(job)
+    if job.spec.training is None or given >= needed:
+        return None
+    remedy = "raise it, remove it, or set checkpoint.memory.peers to 0" if peers else "raise it or remove it"
+    return (
+        f"checkpoint.memory.sizeLimit is {given // 2**20} MiB, but {shards} shards of each of the pod's"
+        f" {job.spec.ranks_per_node} ranks need {-(-needed // 2**20)} MiB; {remedy}"
+    )
+
+
+def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> StoreConfig | None:
+    if checkpoint is None or checkpoint.path is None:
+        return None
+    bucket, _, prefix = checkpoint.path.removeprefix("s3://").partition("/")
+    run = checkpoint.run or names.default_run(namespace, name)
+    return StoreConfig(
+        bucket=bucket,
+        prefix="/".join(part for part in (prefix.strip("/"), run) if part),
+        endpoint=checkpoint.s3.endpoint,
+        region=checkpoint.s3.region,
+        path_style=checkpoint.s3.path_style,
+    )
+
+
+def grace_seconds(job: Job) -> int:
+    """For the step that ranks are in on TERM, and a last checkpoint: half of what their pod has, since the upload comes after."""
+    given: int | None = ((job.spec.pod_template or {}).get("spec") or {}).get("terminationGracePeriodSeconds")
+    return max(GRACE_SECONDS, (given or 0) // 2)
+
+
+def pod_template_hash(job: Job) -> str:
+    """Of what CEL cannot compare exactly: the operator says when it differs from what the pods were made of."""
+    text = json.dumps([job.spec.pod_template, job.spec.image], sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
+    """The pod of one slot, or a spare. What the podTemplate gives is merged over it; what the protocol owns is set last."""
+    if job.pod_error:
+        raise ValueError(job.pod_error)
+    vendor = job.spec.vendor
+    container: dict[str, Any] = {
+        "name": names.CONTAINER,
+        "image": job.spec.image,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ["python", "-m", "ciuic_trainer.agent"],
+        "env": _environment(job),
+        "resources": _resources(job, vendor.resource),
+        "volumeMounts": [
+            {"name": "shm", "mountPath": "/dev/shm"},
+            {"name": "hub-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
+        ],
+    }
+    pod: PodBody = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "annotations": {
+                "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
+                "karpenter.sh/do-not-disrupt": "true",
+                "sidecar.istio.io/inject": "false",
+            },
+        },
+        "spec": {
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
+            "containers": [container],
+            "volumes": [
+                {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
+                {"name": "hub-token", "projected": {"sources": [{"serviceAccountToken": _token(job)}]}},
+            ],
+        },
+    }
+    tier = memory_tier_bytes(job) or MARKER_BYTES
+    volume = {"emptyDir": {"medium": "Memory", "sizeLimit": str(tier)}}
+    _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, volume)
+    _add_store_keys(job, pod)
+    _add_deepspeed(job, pod)
+    _add_cache(job, pod)
+    _add_rdma(job, pod)
+    pod = merged(pod, without_nulls(job.spec.pod_template or {}))
+    if pod["spec"].get("hostNetwork"):  # else it would ask the node's name server, which does not know the operator
+        pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
+    _add_default_tolerations(pod)
+    _add_to_memory_limit(pod, tier)
+    _request_memory_tier(job, pod)
+    _mark_secret_env(_trainer(pod))
+    _own(job, pod, slot, incarnation, platform)
+    return pod
+
+
+def _token(job: Job) -> dict[str, Any]:
+    audience = names.token_audience(job.namespace, job.name, job.uid)
+    return {"audience": audience, "expirationSeconds": TOKEN_SECONDS, "path": agent_config.TOKEN_PATH.rsplit("/", 1)[1]}
+
+
+def _environment(job: Job) -> list[dict[str, Any]]:
+    env: list[dict[str, Any]] = [
+        {"name": "CIUIC_POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
+        {"name": "CIUIC_NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
+    ]
+    secret = _store_secret(job)
+    if secret is not None:
+        for name in STORE_KEYS:
+            optional = {"optional": True} if name == SESSION_TOKEN else {}
+            env.append({"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": name, **optional}}})
+        env.append({"name": agent_config.STORE_KEYS_ENV, "value": STORE_KEYS_PATH})
+    if job.spec.cache is not None:
+        env.append({"name": agent_config.CACHE_ENV, "value": "/cache"})
+    return env
+
+
+def _resources(job: Job, accelerator: str | None) -> dict[str, Any]:
+    amounts: dict[str, str] = {}
+    if accelerator is not None and not _names_another(job, accelerator):
+        amounts[accelerator] = str(job.spec.ranks_per_node)
+    rdma = job.spec.network.rdma
+    if rdma.mode is RdmaMode.SHARED_DEVICE and rdma.resource_name:
+        amounts[rdma.resource_name] = str(rdma.count)
+    return {"limits": amounts} if amounts else {}  # the server asks for as many, also for as many as podTemplate says
+
+
+def _names_another(job: Job, accelerator: str) -> bool:
+    """A part of a device, as `nvidia.com/mig-3g.40gb` or `nvidia.com/gpu.shared`: a whole one beside it would be one too many."""
+    containers = ((job.spec.pod_template or {}).get("spec") or {}).get("containers") or ()
+    resources = next((one.get("resources") or {} for one in containers if one["name"] == names.CONTAINER), {})
+    parts = (f"{accelerator.partition('/')[0]}/mig-", f"{accelerator}.")
+    return any(name.startswith(parts) for name in resources.get("limits") or ())
+
+
+def _mount(pod: PodBody, name: str, path: str, source: dict[str, Any]) -> None:
+    pod["spec"]["volumes"].append({"name": name, **source})
+    pod["spec"]["containers"][0]["volumeMounts"].append({"name": name, "mountPath": path})
+
+
+def _store_secret(job: Job) -> str | None:
+    return job.spec.checkpoint.secret_name if job.spec.checkpoint else None
+
+
+def _add_store_keys(job: Job, pod: PodBody) -> None:
+    """As files, which follow the Secret. They are in the environment too: there a key that is missing is said at once."""
+    secret = _store_secret(job)
+    if secret is not None:
+        items = [{"key": name, "path": name} for name in STORE_KEYS]
+        source = {"secret": {"secretName": secret, "items": items, "optional": True}}
+        _mount(pod, "store-keys", STORE_KEYS_PATH, source)
+
+
+def _mark_secret_env(container: dict[str, Any]) -> None:
+    """Repeat each Secret-backed variable under a reserved prefix, so that the agent knows which values to redact.
+
+    A list of names would not work for `envFrom`: the operator cannot read the Secret, so it does not know its keys.
+    """
+    for entry in list(container["env"]):
+        match entry:
+            case {"name": name, "valueFrom": {"secretKeyRef": _}} if (
+                name not in STORE_KEYS
+            ):  # those are always redacted
+                container["env"].append({**entry, "name": f"{REDACT_ENV_PREFIX}{name}"})
+    sources = container.get("envFrom")
+    if isinstance(sources, list):
+        sources += [
+            {**source, "prefix": f"{REDACT_ENV_PREFIX}{index}_"}
+            for index, source in enumerate(sources)
+            if isinstance(source, dict) and "secretRef" in source
+        ]
+
+
+def _add_deepspeed(job: Job, pod: PodBody) -> None:
+    """The kubelet reads the ConfigMap: the operator has no right to."""
+    given = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
+    if given is not None:
+        folder, _, file = deepspeed_config.FILE.rpartition("/")
+        source = {"configMap": {"name": given.name, "items": [{"key": given.key, "path": file}]}}
+        _mount(pod, "deepspeed", folder, source)
+
+
+def _add_cache(job: Job, pod: PodBody) -> None:
+    cache = job.spec.cache
+    if cache is None:
+        return
+    if cache.medium is CacheMedium.HOST_PATH:
+        source: dict[str, Any] = {"hostPath": {"path": cache.path, "type": "DirectoryOrCreate"}}
+    else:
+        source = {"emptyDir": {"sizeLimit": cache.size} if cache.size else {}}
+    _mount(pod, "cache", "/cache", source)
+
+
+def _add_rdma(job: Job, pod: PodBody) -> None:
+    rdma = job.spec.network.rdma
+    if rdma.networks:  # of use without RDMA, too
+        pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] = rdma.networks
+    if rdma.mode is RdmaMode.NONE:
+        return
+    # Registering memory with the HCA locks it; effective for root containers, others need the node's limit raised.
+    pod["spec"]["containers"][0]["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
+
+
+def _add_default_tolerations(pod: PodBody) -> None:
+    """Evict the pod quickly from a failed node, unless the pod template has its own toleration for that taint."""
+    tolerations = pod["spec"].get("tolerations", [])
+    tolerated_keys = {
+        toleration.get("key", "")
+        for toleration in tolerations
+        if toleration.get("effect", "") in ("", "NoExecute") and not toleration.get("value")
+    }
+    if "" in tolerated_keys:  # An empty key matches every taint.
+        return
+    defaults = [
+        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
+        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+        if key not in tolerated_keys
+    ]
+    pod["spec"]["tolerations"] = [*defaults, *tolerations]
+
+
+def _add_to_memory_limit(pod: PodBody, tier_bytes: int) -> None:
+    """Add the memory tier to the user's requests and limits, because a memory-backed volume counts toward them."""
+    for owner in (_trainer(pod), pod["spec"]):
+        for kind in ("requests", "limits"):
+            amounts = owner.get("resources", {}).get(kind, {})
+            if "memory" in amounts:
+                amounts["memory"] = str(quantity_bytes(str(amounts["memory"])) + tier_bytes)
+
+
+def _request_memory_tier(job: Job, pod: PodBody) -> None:
+    """Request at least the memory tier, so that the scheduler reserves it."""
+    resources = _trainer(pod)["resources"]
+    tier_bytes = memory_tier_bytes(job)
+    # If there is a limit, Kubernetes uses it as the default request, and it already includes the tier.
+    if tier_bytes and "memory" not in resources.get("limits", {}):
+        resources.setdefault("requests", {}).setdefault("memory", str(tier_bytes))
+
+
+def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform) -> None:
+    metadata = pod["metadata"]
+    metadata["name"] = names.pod_name(job.name, slot, incarnation)
+    metadata["namespace"] = job.namespace
+    metadata.setdefault("labels", {}).update(
+        {
+            names.LABEL_JOB: job.name,
+            names.LABEL_JOB_UID: job.uid,
+            names.LABEL_SLOT: names.slot_label(slot),
+            names.LABEL_INCARNATION: str(incarnation),
+        }
+    )
+    metadata.setdefault("annotations", {})[names.ANNOTATION_HUB] = platform.hub
+    _allow_chaos(metadata["annotations"], platform.chaos)
+    _keep_off(pod, job.keeps_off)
+    _use_last(pod, job.uses_last)
+    if slot == names.SPARE:
+        _keep_apart(job, pod)
+    metadata["ownerReferences"] = [
+        {
+            "apiVersion": API_VERSION,
+            "kind": KIND,
+            "name": job.name,
+            "uid": job.uid,
+            "controller": True,
+            "blockOwnerDeletion": False,
+        }
+    ]
+    # OnFailure: when the agent itself dies, the container starts again in place and the memory tier survives.
+    pod["spec"]["restartPolicy"] = "OnFailure"
+    env = _trainer(pod).setdefault("env", [])
+    env.append({"name": agent_config.ENV, "value": agent_config.encode(_agent_config(job, incarnation, platform))})
+
+
+def _allow_chaos(annotations: dict[str, str], allowed: bool) -> None:
+    """What a podTemplate says of it counts for nothing."""
+    annotations.pop(names.ANNOTATION_CHAOS, None)
+    if allowed:
+        annotations[names.ANNOTATION_CHAOS] = "allowed"
+
+
+def _keep_off(pod: PodBody, nodes: tuple[str, ...]) -> None:
+    """Terms stand beside each other as alternatives: each of them gets all the nodes. A field takes one value only."""
+    annotations = pod["metadata"]["annotations"]
+    if not nodes:
+        annotations.pop(names.ANNOTATION_AVOID, None)  # of a podTemplate it says nothing
+        return
+    annotations[names.ANNOTATION_AVOID] = ",".join(nodes)
+    affinity = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {})
+    required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+    for term in required.setdefault("nodeSelectorTerms", [{}]):
+        fields = term.setdefault("matchFields", [])
+        fields += [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
+
+
+def _use_last(pod: PodBody, nodes: tuple[str, ...]) -> None:
+    affinity = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {}) if nodes else {}
+    for node in nodes:
+        others = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}
+        affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", []).append(
+            {"weight": 100, "preference": others}
+        )
+
+
+def _keep_apart(job: Job, pod: PodBody) -> None:
+    """A spare is of most use when it is lost with no rank's node."""
+    affinity = pod["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", {})
+    siblings = {
+        "labelSelector": {"matchLabels": {names.LABEL_JOB_UID: job.uid}},
+        "topologyKey": "kubernetes.io/hostname",
+    }
+    affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", []).append(
+        {"weight": 100, "podAffinityTerm": siblings}
+    )
+
+
+def _trainer(pod: PodBody) -> dict[str, Any]:
+    container: dict[str, Any] = next(c for c in pod["spec"]["containers"] if c["name"] == names.CONTAINER)
+    return container
+
+
+def _agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig:
+    spec, checkpoint = job.spec, job.spec.checkpoint
+    return AgentConfig(
+        namespace=job.namespace,
+        job=job.name,
+        job_uid=job.uid,
+        cluster=platform.cluster,
+        incarnation=incarnation,
+        nodes=spec.nodes,
+        ranks_per_node=spec.ranks_per_node,
+        accelerator=spec.accelerator_text,
+        hub_url=platform.hub_url,
+        hub_ca_pem=platform.hub_ca_pem,
+        contract=contract(spec.training) if spec.training else "",
+        command=tuple(spec.command or ()),
+        training=spec.training.to_json() if spec.training else None,
+        store=store_config(job.namespace, job.name, checkpoint),
+        checkpoint_every_steps=checkpoint.every.steps if checkpoint else 0,
+        memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,
+        memory_tier_bytes=memory_tier_bytes(job),
+        memory_peers=memory_peers(job),
+        cache_bytes=quantity_bytes(spec.cache.size) if spec.cache and spec.cache.size else 0,
+        interface=spec.network.interface,
+        prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable,
+        disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
+        grace_seconds=grace_seconds(job),
+        chaos=platform.chaos,
+    )

@@ -1,0 +1,1 @@
+"""Prometheus metrics and health probes of the operator."""

@@ -1,0 +1,1 @@
+"""Tests and benchmarks. CONTRIBUTING.md describes the test levels."""

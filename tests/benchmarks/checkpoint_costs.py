@@ -1,0 +1,250 @@
+"""`python -m tests.benchmarks.checkpoint_costs`: what checkpoints cost, on a machine with nothing else to do and the local cluster built.
+
+Two ranks train a model of more than 100 million parameters and copy it into memory every ten steps. One of their shards then
+goes to a local S3 server and comes back, and DeepSpeed saves and loads the same state. Writes its part of docs/benchmarks.md.
+"""
+
+import asyncio
+import fcntl
+import importlib
+import io
+import os
+import shutil
+import statistics
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import boto3
+from rich.progress import Progress
+
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Listener
+from ciuic_trainer.agent.checkpoints import pod_tier
+from ciuic_trainer.agent.peers import tls
+from ciuic_trainer.agent.peers.client import read_shard
+from ciuic_trainer.agent.peers.heartbeat import Neighbours
+from ciuic_trainer.agent.peers.replicator import Copies
+from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.checkpointing.manifest import ShardRecord, best_of, checksums
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import Store
+from tests.benchmarks import corpus
+from tests.benchmarks.ranks import WORLD, training, wait
+from tests.support import benchmark_report
+from tests.support.benchmark_report import commit, machine
+from tests.support.builders import agent_config
+from tests.support.processes import ranks
+from tests.support.processes.runs import PREFIX
+from tests.support.processes.s3_server import Gateway
+
+ROUNDS = 6
+"""Of which the least and the most have the median between them at 97 %."""
+UPLOADS = 24
+"""Of each kind, in turns: a single one may take half as long again as another."""
+EVERY_STEPS = 10
+STEPS = EVERY_STEPS * ROUNDS + 1
+"""The copy after the last step is waited for until it is complete, so it is none of those that are measured."""
+VOCABULARY = 1024
+LARGE = {"hiddenSize": 768, "layers": 10, "expertSize": 640}
+TOKEN = "of this measurement"
+
+
+# --- in the ranks -----------------------------------------------------------------------------------------------------
+
+
+def deepspeed_saves_too(folder: Path) -> None:
+    """And the memory for copies has been written to before, as in a job that has run for a while: the kernel gives pages away
+    when they are first used."""
+    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").Checkpoints
+    begin, ours = checkpoints.__init__, checkpoints.save
+
+    def begin_with_used_buffers(self: Any, *arguments: Any) -> None:
+        begin(self, *arguments)
+        for buffer in self._env.memory_tier_dir.glob("buffer-*"):
+            with Reservation(buffer, fcntl.LOCK_EX) as reservation:
+                self._copying._mapped.payload(reservation).zero_()
+
+    def save(self: Any, train: Any, *, final: bool, stopping: bool) -> None:
+        ours(self, train, final=final, stopping=stopping)
+        for _ in range(ROUNDS if final else 0):
+            began = time.monotonic()
+            self._engine.wrapped.save_checkpoint(str(folder))
+            self._log.record("deepspeed-save", milliseconds=1000 * (time.monotonic() - began))
+
+    checkpoints.__init__, checkpoints.save = begin_with_used_buffers, save
+
+
+def deepspeed_loads_too(folder: Path) -> None:
+    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").Checkpoints
+    ours = checkpoints.restore
+
+    def restore(self: Any, checkpoint: CheckpointId) -> Any:
+        for _ in range(ROUNDS):
+            began = time.monotonic()
+            self._engine.wrapped.load_checkpoint(str(folder))
+            self._log.record("deepspeed-load", milliseconds=1000 * (time.monotonic() - began))
+            state = ours(self, checkpoint)
+        return state
+
+    checkpoints.restore = restore
+
+
+# --- the ways of a shard ------------------------------------------------------------------------------------------------
+
+
+def timed(action: Callable[[], object]) -> float:
+    began = time.monotonic()
+    action()
+    return time.monotonic() - began
+
+
+def upload(run: RunStore, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
+    """As `ciuic_trainer.agent.checkpoints.uploader` does it: read, checked, sent."""
+    pinned, payload = tier.open_verified(checkpoint)
+    with pinned:
+        record = ShardRecord(
+            rank=rank,
+            world_size=WORLD,
+            checkpoint=checkpoint,
+            size_bytes=len(payload),
+            crc32s=checksums(payload),
+            best=best_of(payload),
+        )
+        run.put_shard(record, Window(payload))
+
+
+@contextmanager
+def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
+    """An agent's listener, and the memory that it gives away."""
+    config = agent_config(nodes=WORLD, memory_peers=1)
+    launch = Launch(config, {}, folder / "memory", folder / "scratch")
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    copies = Copies(config, launch)
+    copies.hear(Directive(attempt=1, run=False, slot=0, token=TOKEN))
+    server = Neighbours(tls.make(), "127.0.0.1", copies)
+    try:
+        asyncio.run_coroutine_threadsafe(server.start(), loop).result()
+        assert server.listener is not None
+        yield server.listener, launch.tiers(0)[0]
+    finally:
+        asyncio.run_coroutine_threadsafe(server.stop(), loop).result()
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+
+
+def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, list[float]]:
+    """Seconds of each way that the shard of rank 0 can go, by its name."""
+    s3 = Gateway(folder)
+    s3.start()
+    os.environ |= s3.environment()
+    run = RunStore(Store(s3.config()), PREFIX, world_size=WORLD, contract="")
+    raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
+    pinned, payload = job.tier(0).open_verified(checkpoint)
+    with pinned:
+        data = bytes(payload)
+        payload.release()
+    try:
+        taken: dict[str, list[float]] = {name: [] for name in ("upload", "raw upload", "S3", "neighbour")}
+        for _ in range(UPLOADS):
+            taken["upload"].append(timed(lambda: upload(run, job.tier(0), 0, checkpoint)))
+            taken["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
+        upload(run, job.tier(1), 1, checkpoint)
+        assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
+        with neighbour(job.folder / "neighbour") as (listener, kept):
+            pod_tier.fetch({0: kept}, checkpoint, run, lambda: True)
+            beside = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
+            for _ in range(ROUNDS):
+                for name, how in (("S3", None), ("neighbour", beside)):
+                    tier = MemoryTier(job.folder / "fetched", 0, WORLD)
+                    taken[name].append(timed(partial(pod_tier.fetch, {0: tier}, checkpoint, run, lambda: True, how)))
+                    shutil.rmtree(job.folder / "fetched")
+    finally:
+        s3.stop()
+    return taken
+
+
+# --- the report ---------------------------------------------------------------------------------------------------------
+
+
+def middle(values: list[float]) -> str:
+    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
+def part(values: list[float], whole: list[float], form: str) -> str:
+    ratio, low, high = benchmark_report.interval(values, whole)
+    return f"{ratio:{form}} ({low:{form}} to {high:{form}})"
+
+
+def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, taken: dict[str, list[float]]) -> str:
+    def seconds(attempt: ranks.Attempt, kind: str) -> list[float]:
+        return [record["milliseconds"] / 1000 for record in attempt.records(kind)]
+
+    steps, stalls = seconds(first, "step"), seconds(first, "checkpoint")[:ROUNDS]
+    between = [sum(steps[copied - EVERY_STEPS : copied]) for copied in range(EVERY_STEPS, STEPS, EVERY_STEPS)]
+    (start,) = first.records("start")
+    megabytes = first.records("checkpoint")[0]["bytes"] / 1e6
+    tokens = WORLD * body.samples_at_once() * body.micro_steps() * body.tokens_of_sample()
+    return f"""## Checkpoints
+
+Made by `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}: {machine()}. Two ranks on this
+machine, ZeRO-3, {start["parameters"] / 1e6:.0f} million parameters, {megabytes:.0f} MB a rank; steps take
+{statistics.median(steps):.1f} s, for {tokens:,} tokens. The S3 server runs beside them. Seconds; medians of {ROUNDS}, of uploads
+{UPLOADS}, with the least and the most, between which the median of any number would lie at 97 %; parts are ratios of sums, with the
+bounds within which they lie at 95 %. Copies in memory are made every {EVERY_STEPS} steps.
+The memory for them has been written to before, as in a job that has run for a while.
+
+Restoring takes longer than DeepSpeed's, because checksum and digests of what comes back are compared with what was saved.
+
+| what | |
+| --- | --- |
+| training stands still for a copy in memory | {middle(stalls)} |
+| the same as a part of training, with a copy every {EVERY_STEPS} steps | {part(stalls, between, ".2%")} |
+| a rank takes its state out of memory | {middle(seconds(second, "restore"))} |
+| before that, where it is not in this pod's memory: from the neighbour's | {middle(taken["neighbour"])} |
+| or from S3 | {middle(taken["S3"])} |
+| DeepSpeed's own `load_checkpoint` of the same state, from memory too | {middle(seconds(second, "deepspeed-load"))} |
+| DeepSpeed's own `save_checkpoint`, into memory | {middle(seconds(first, "deepspeed-save"))} |
+| a shard is checked and uploaded | {middle(taken["upload"])} |
+| its speed as a part of boto3's `upload_fileobj`, which checks nothing | {part(taken["raw upload"], taken["upload"], ".0%")} |
+"""
+
+
+def main() -> None:
+    context = ranks.fork_server()
+    with (
+        tempfile.TemporaryDirectory(prefix="checkpoints-", dir="/dev/shm") as name,
+        tempfile.TemporaryDirectory() as disk,
+        Progress() as progress,
+    ):
+        folder = Path(name)
+        data = corpus.tokens(folder, VOCABULARY)
+        task = progress.add_task("training", total=STEPS)
+        theirs = folder / "deepspeed"
+        body = training(data, STEPS, model=LARGE, microBatchSize=4, gradientAccumulation=4)
+        with ranks.job(context, folder / "large", body, memory_every=EVERY_STEPS) as job:
+            first = job.start(1, patch=partial(deepspeed_saves_too, theirs))
+            wait(first, lambda step: progress.update(task, completed=step))
+            job.training = job.training.model_copy(update={"steps": STEPS + 1})
+            second = job.start(2, restore=job.newest(), patch=partial(deepspeed_loads_too, theirs))
+            wait(second)
+            progress.update(task, description="transfers")
+            taken = ways(job, Path(disk), CheckpointId(STEPS, 1))
+            written = report(job.training, first, second, taken)
+    benchmark_report.write(written)
+    print(written)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,198 @@
+"""`make rivals`: docs/comparison.md. One script, one cluster; a rank is killed under this operator and under others.
+
+Wants the local cluster with both images, which `make test` or `make demo` leaves behind. ROUNDS (5) says how
+often each scheme is measured. A round goes through all of them in turn, so that a machine that slows down does so for all.
+"""
+
+import os
+import shutil
+import signal
+import statistics
+import time
+import uuid
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from rich.progress import Progress
+
+from localcluster import binaries
+from localcluster.layout import Layout
+from tests.benchmarks.bench import kubectl
+from tests.benchmarks.comparison import peers
+from tests.benchmarks.fault_matrix import __main__
+from tests.support import ROOT
+from tests.support.benchmark_report import commit, machine
+from tests.support.cluster import jobs
+
+HERE = Path(__file__).parent
+TABLE = ROOT / "docs" / "comparison.md"
+SHARED = Path("/var/tmp/deepseekjob-rivals")
+ROUNDS = int(os.environ.get("ROUNDS", "5"))
+STEPS_BEFORE = 13
+"""Completed before the kill: two checkpoints are there, and none is being written."""
+START_SECONDS, PATIENCE_SECONDS = 180.0, 180.0
+SCHEMES = {
+    "deepseekjob": "**DeepSeekJob**, `command`",
+    "torchrun": "torchrun, c10d rendezvous, as it comes",
+    "torchrun-own-store": "torchrun with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`",
+    "job": "batch/v1 Job with a pod failure policy",
+    "jobset-recreate": "JobSet 0.12, `Recreate`",
+    "jobset-in-place": "JobSet 0.12, `InPlaceRestart` (alpha)",
+    "trainjob": "Kubeflow Trainer 2.2, torch runtime",
+}
+
+
+@dataclass(frozen=True)
+class Step:
+    at: float
+    life: float
+    """When the process that completed it began."""
+    number: int
+
+
+@dataclass(frozen=True)
+class Recovery:
+    seconds: float | None
+    """From SIGKILL to the next completed step; None: there was none within the patience."""
+    lost_steps: int = 0
+
+
+def steps(scheme: str) -> list[Step]:
+    try:
+        lines = (SHARED / scheme / "steps").read_text().splitlines()
+    except OSError:
+        return []
+    return [Step(float(at), int(life) / 1e9, int(number)) for at, life, number in map(str.split, lines)]
+
+
+def measure(scheme: str, namespace: str) -> Recovery:
+    """The scheme anew: so that no earlier failure makes it wait longer."""
+    shutil.rmtree(SHARED / scheme, ignore_errors=True)
+    manifest = str(HERE / "manifests" / f"{scheme}.yaml")
+    kubectl("apply", "-n", namespace, "-f", manifest)
+    try:
+        jobs.wait_until(
+            f"{scheme} completes {STEPS_BEFORE} steps",
+            lambda: len(steps(scheme)) >= STEPS_BEFORE,
+            lambda: describe(namespace),
+            START_SECONDS,
+        )
+        killed = kill(rank=1)
+        before = steps(scheme)[-1].number
+        try:
+            after = jobs.wait_until(
+                "a step",
+                lambda: [step for step in steps(scheme) if step.life > killed],
+                seconds=PATIENCE_SECONDS,
+            )
+        except jobs.Timeout:
+            return Recovery(None)
+        return Recovery(after[0].at - killed, before - after[0].number + 1)
+    finally:
+        kubectl("delete", "-n", namespace, "-f", manifest, "--cascade=foreground", "--timeout=120s", check=False)
+        jobs.wait_until("the pods are gone", lambda: not pods(namespace), lambda: describe(namespace))
+
+
+def kill(rank: int) -> float:
+    """From the node, as the kernel would when memory is short."""
+    named = [path for path in Path("/proc").glob("[0-9]*/comm") if _read(path) == f"rival-{rank}"]
+    (process,) = {int(path.parent.name) for path in named}
+    now = time.time()
+    os.kill(process, signal.SIGKILL)
+    return now
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        return ""
+
+
+def pods(namespace: str) -> str:
+    return str(kubectl("get", "pods", "-n", namespace, "-o", "name").stdout)
+
+
+def describe(namespace: str) -> str:
+    listed = kubectl("get", "pods", "-n", namespace, "-o", "wide").stdout
+    logs = [kubectl("logs", "-n", namespace, pod, "--tail=15", check=False).stdout for pod in pods(namespace).split()]
+    return "\n".join((listed, *logs))
+
+
+def hopeless(taken: list[Recovery]) -> bool:
+    """Two tries of two without a step: more of them would only take time."""
+    return len(taken) == 2 and all(one.seconds is None for one in taken)
+
+
+def report(found: dict[str, list[Recovery]]) -> str:
+    ours = statistics.median(one.seconds or PATIENCE_SECONDS for one in found["deepseekjob"])
+    rows = [row(SCHEMES[scheme], taken, ours) for scheme, taken in found.items()]
+    return f"""# Comparison
+
+Made by `make rivals` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on one machine that was the cluster and
+both ranks at once: {machine()}. No GPU.
+
+From SIGKILL of one of two ranks to the next completed step. The same script everywhere, an ordinary DeepSpeed ZeRO-3 loop that
+saves every 5 steps into a shared folder ([train.py](../tests/benchmarks/comparison/train.py)); the same image; each scheme configured as its
+own documentation does it ([manifests](../tests/benchmarks/comparison/manifests)). Every figure is of a fresh start, and the schemes take turns.
+
+| scheme | n | seconds, p50 | least | most | steps lost, most | p50 against ours |
+| --- | --- | --- | --- | --- | --- | --- |
+{chr(10).join(rows)}
+
+A scheme without a step within {PATIENCE_SECONDS:.0f} s counts as not recovered. With the built-in trainer, which keeps copies in
+memory, a DeepSeekJob loses fewer steps: [failures.md](failures.md), [benchmarks.md](benchmarks.md).
+"""
+
+
+def row(name: str, taken: list[Recovery], ours: float) -> str:
+    seconds = sorted(one.seconds for one in taken if one.seconds is not None)
+    failed = len(taken) - len(seconds)
+    if not seconds:
+        return f"| {name} | {len(taken)} | does not recover | | | | |"
+    middle = statistics.median(seconds)
+    note = f" ({failed} not recovered)" if failed else ""
+    lost = max(one.lost_steps for one in taken)
+    return (
+        f"| {name} | {len(taken)}{note} | {middle:.1f} | {seconds[0]:.1f} | {seconds[-1]:.1f} | {lost} |"
+        f" {middle / ours:.1f} times |"
+    )
+
+
+def main() -> None:
+    wanted = os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
+    if "jobset-in-place" in wanted and binaries.select_cluster_version(Layout.from_environment()) != "newest":
+        raise SystemExit(
+            "jobset-in-place needs container restart rules (Kubernetes 1.35 or later). Omit it from SCHEMES, or run "
+            "`python3 deploy/localcluster down --purge` and then `DEEPSEEKJOB_KUBERNETES=newest make demo`."
+        )
+    __main__.install()
+    peers.install()
+    namespace = f"rivals-{uuid.uuid4().hex[:8]}"
+    kubectl("create", "namespace", namespace)
+    kubectl("create", "configmap", "rival", "-n", namespace, f"--from-file={HERE / 'train.py'}")
+    is_whole = len(wanted) == len(SCHEMES)
+    found: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
+    try:
+        with Progress() as progress:
+            task = progress.add_task("", total=ROUNDS * len(wanted))
+            for _ in range(ROUNDS):
+                for scheme in wanted:
+                    progress.update(task, description=scheme, advance=1)
+                    if hopeless(found[scheme]):
+                        continue
+                    found[scheme].append(measure(scheme, namespace))
+                    progress.console.print(scheme, found[scheme][-1])
+                if is_whole:  # kept, whatever ends the next round
+                    TABLE.write_text(report(found))
+    finally:
+        kubectl("delete", "namespace", namespace, "--wait=false", check=False)
+        peers.remove()
+        shutil.rmtree(SHARED, ignore_errors=True)
+    if is_whole:
+        print(TABLE.read_text())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,108 @@
+"""`python -m tests.benchmarks.data_loading`: how fast the trainer reads token shards, beside torch's DataLoader on the same ones.
+
+Both read batches of 4 samples in random order, take turns, and are measured in seconds of the processor, so that a busy machine
+disturbs little. Writes its part of docs/benchmarks.md.
+"""
+
+import tempfile
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sources import LocalFiles
+from tests.benchmarks import corpus
+from tests.support import benchmark_report
+
+BATCH = 4
+LENGTH = 64
+"""Tokens of a sample."""
+TURNS = 15
+SECONDS = 0.5
+"""Of each turn."""
+
+
+class Samples(Dataset[torch.Tensor]):
+    """As one would write it by hand: a map-style dataset over memory-mapped files."""
+
+    def __init__(self, folder: Path, length: int) -> None:
+        files = LocalFiles(folder)
+        shards = [shard for shard in files.manifest.shards if shard.split == Split.TRAIN]
+        self._shards = [np.memmap(folder / shard.file, dtype="<u4", mode="r") for shard in shards]
+        self._length = length
+        self._places = [
+            (shard, start)
+            for shard, tokens in enumerate(self._shards)
+            for start in range(0, len(tokens) - length, length)
+        ]
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def __getitem__(self, sample: int) -> torch.Tensor:
+        shard, start = self._places[sample]
+        return torch.from_numpy(self._shards[shard][start : start + self._length + 1].astype(np.int64))
+
+
+def ours(folder: Path, length: int) -> Iterator[object]:
+    split = TokenSplit([LocalFiles(folder)], Split.TRAIN, length)
+    order, place = sample_order(split.sizes, 42, Mixture()), 0
+    while True:
+        yield torch.from_numpy(batch(split, order, place, BATCH))
+        place += BATCH
+
+
+def theirs(folder: Path, length: int) -> Iterator[object]:
+    loader = DataLoader(Samples(folder, length), batch_size=BATCH, shuffle=True, drop_last=True)
+    while True:
+        yield from loader
+
+
+def tokens_per_second(batches: Iterator[object], length: int) -> float:
+    began, count = time.process_time(), 0
+    while (seconds := time.process_time() - began) < SECONDS:
+        for _ in range(100):
+            next(batches)
+        count += 100
+    return count * BATCH * length / seconds
+
+
+def row(name: str, speeds: list[float], ours: list[float]) -> str:
+    mean, low, high = benchmark_report.interval(speeds, [1e6] * TURNS)
+    times, less, more = benchmark_report.interval(speeds, ours)
+    beside = "1" if speeds is ours else f"{times:.2f} ({less:.2f} to {more:.2f})"
+    return f"| {name} | {mean:.1f} ({low:.1f} to {high:.1f}) | {beside} |"
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as name:
+        folder = corpus.tokens(Path(name), 1024)
+        readers = {"this trainer": ours(folder, LENGTH), "torch's DataLoader": theirs(folder, LENGTH)}
+        speeds: dict[str, list[float]] = {name: [] for name in readers}
+        for _ in range(TURNS):
+            for reader, batches in readers.items():
+                speeds[reader].append(tokens_per_second(batches, LENGTH))
+    first = next(iter(speeds.values()))
+    rows = "\n".join(row(name, found, first) for name, found in speeds.items())
+    written = f"""## Reading token shards
+
+Made by `python -m tests.benchmarks.data_loading` on {datetime.now(UTC):%Y-%m-%d}, commit {benchmark_report.commit()}: {benchmark_report.machine()}. Batches of
+{BATCH} samples of {LENGTH} tokens in random order. Mean of {TURNS} turns, and in brackets where it lies at 95 %.
+
+| reader | millions of tokens per second of one core | times ours |
+| --- | --- | --- |
+{rows}
+"""
+    benchmark_report.write(written)
+    print(written)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,251 @@
+"""`make failures`: docs/failures.md, each class of failure brought about on real pods, and what followed.
+
+Needs the local cluster and the images, which `make test` or `make demo` leaves behind. Every injection is written down at
+once, in docs/failures.json: a run that is broken off goes on from there. A class that was measured before operator/ or
+trainer_image/ changed is measured anew, and stands in the table, with its commit, until then. INJECTIONS (10) says how many of
+each class there are to be, CLASSES which of them (all), with commas between them.
+"""
+
+import json
+import os
+import subprocess
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from math import ceil
+from typing import Any
+
+from rich.progress import Progress
+
+from ciuic_api.chaos import Chaos
+from ciuic_api.conditions import WARNINGS, ConditionKind
+from ciuic_api.status.goodput import STAGES
+from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
+from tests.benchmarks.bench import CACHE, kubectl
+from tests.benchmarks.fault_matrix.cases import RANK, Case, by_chaos, holding
+from tests.benchmarks.fault_matrix.environments import (
+    operator_anew,
+    pretended_gpus,
+    three_ranks,
+    three_ranks_that_read,
+    two_ranks_afresh,
+    two_ranks_apart,
+    two_ranks_in_new_pods,
+)
+from tests.benchmarks.fault_matrix.outages import Trouble
+from tests.benchmarks.fault_matrix.report import ALL, Injection, Record, report
+from tests.support import ROOT
+from tests.support.benchmark_report import code, commit, machine
+from tests.support.cluster import jobs
+from tests.support.cluster.commands import localcluster
+
+INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
+RECORD = ROOT / "docs" / "failures.json"
+STEPS_BETWEEN = {True: 12, False: 4}
+"""Completed before the next failure, when its pod is made anew and when not: copies in S3 or in memory are there."""
+MOST_OF_A_JOB = {two_ranks_afresh: ROLLBACKS_ALLOWED, two_ranks_apart: 1, two_ranks_in_new_pods: 1, pretended_gpus: 1}
+"""Injections, where after more of them the operator does something else, and rightly."""
+MOSTLY_WAIT = (three_ranks, three_ranks_that_read, two_ranks_apart)
+"""Sites where two jobs at a time do not disturb each other."""
+OF_THE_SITE = {*WARNINGS} - {ConditionKind.STEPS_SKIPPED}
+"""What is told of troubles: the tiny model has some of its own."""
+RECOVERY_SECONDS = 300
+
+
+def inject(job: jobs.TrainingJob, case: Case) -> Injection:
+    attempt, uids = int(job.status()["attempt"]), job.uids()
+    last = attempt + case.restarts - 1
+    try:
+        at, slot = case.strike(job)
+        if case.told is None:
+            status = job.wait("it goes on", lambda status: _is_over(status, last), RECOVERY_SECONDS)
+    finally:
+        case.after()
+    nothing = Injection(failure=case.name, reason=case.told or "", hurt=slot)
+    if (told := case.told) is not None:
+        status = job.wait(f"{told} is told", lambda status: told in holding(status), RECOVERY_SECONDS)
+        assert at is not None
+        seen, message = time.time() - at, holding(status)[told]
+        by_chaos(Chaos.KILL)(job)  # which is well with the next one
+        job.wait(
+            "it is over", lambda status: _is_over(status, attempt) and told not in holding(status), RECOVERY_SECONDS
+        )
+        blamed = slot if job.pod_name(RANK) in message else None
+        return replace(nothing, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
+    entries = [one for one in status["ledger"] if attempt <= one["attempt"] <= last]
+    first, stages = entries[0], _stages(entries[-1])
+    struck_at = at or moment(first["failedAt"])
+    decided_at = moment(first["failedAt"]) + sum(_stages(first)[:2])
+    last_failed_at = moment(entries[-1]["failedAt"])
+    replaced = {other for other, uid in job.uids().items() if uids[other] != uid}
+    return replace(
+        nothing,
+        reason=", ".join(dict.fromkeys(one["reason"] for one in entries)),
+        blamed=first.get("rank", first.get("slot")),
+        detected=round(decided_at - struck_at, 3),
+        running=round(last_failed_at + sum(stages[:6]) - decided_at, 3),
+        next_step=round(last_failed_at + sum(stages) - struck_at, 3),
+        lost_steps=sum(int(one.get("lostSteps", 0)) for one in entries),  # nobody counts those of a script
+        tier=entries[-1].get("tier", ""),
+        replaced=len(replaced),
+        wrong=int(status["attempt"]) - last - 1 + len(replaced - ({slot} if case.replaces else set())),
+    )
+
+
+def endure(job: jobs.TrainingJob, trouble: Trouble) -> Injection:
+    """Until the operator has heard of steps that were made after it."""
+    attempt, uids, told = int(job.status()["attempt"]), job.uids(), trouble.told
+
+    def is_noticed(status: dict[str, Any]) -> bool:
+        return told in holding(status) or int(status["attempt"]) > attempt
+
+    said: dict[str, str] = {}
+    with trouble.lasting(job):
+        began = time.monotonic()
+        if told is None:
+            jobs.wait_until("it has lasted", lambda: time.monotonic() > began + trouble.seconds)
+        else:
+            said = holding(job.wait(f"{told} is told, or a restart", is_noticed, RECOVERY_SECONDS))
+        seen = time.monotonic() - began
+    warnings = {one: message for one, message in (said or holding(job.status())).items() if one in OF_THE_SITE}
+    job.wait_step(job.reach(0) + STEPS_BETWEEN[True])
+    status = job.wait("it is over", lambda status: not {*warnings} & {*holding(status)}, RECOVERY_SECONDS)
+    replaced = sum(uids[slot] != uid for slot, uid in job.uids().items())
+    return Injection(
+        failure=trouble.name,
+        reason=", ".join(warnings),
+        hurt=trouble.slot,
+        blamed=trouble.slot if job.pod_name(RANK) in "".join(warnings.values()) else None,
+        detected=round(seen, 3) if told is not None else 0.0,
+        replaced=replaced,
+        wrong=int(status["attempt"]) - attempt + replaced,
+    )
+
+
+def _stages(entry: dict[str, Any]) -> list[float]:
+    """Seconds."""
+    return [int(entry["stages"].get(name, 0)) / 1000 for name in map(camel, STAGES)]
+
+
+def _paces(status: dict[str, Any]) -> set[str]:
+    return {one["phase"] for one in status.get("paces", ())}
+
+
+def _is_over(status: dict[str, Any], attempt: int) -> bool:
+    return any(one["attempt"] == attempt and one.get("recovered") for one in status.get("ledger", ()))
+
+
+def camel(name: str) -> str:
+    head, *rest = name.split("_")
+    return head + "".join(word.title() for word in rest)
+
+
+def moment(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+def recorded() -> Record:
+    record: Record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
+    return record
+
+
+def add(record: Record, one: Injection, made: dict[str, str]) -> None:
+    """To those of the same code; those of another give way. `made` says where and of what this one is."""
+    if record.get(one.failure, {}).get("code") != made["code"]:
+        record[one.failure] = made | {"injections": []}
+    record[one.failure]["injections"].append(asdict(one))
+
+
+def to_do(record: Record, code: str, wanted: set[str]) -> list[Case | Trouble]:
+    """Each as often as it lacks injections of this code."""
+
+    def done(case: Case | Trouble) -> int:
+        of = record.get(case.name, {})
+        return len(of["injections"]) if of.get("code") == code else 0
+
+    return [case for case in ALL if case.name in wanted for _ in range(INJECTIONS - done(case))]
+
+
+def write(record: Record) -> None:
+    classes = []
+    for failure, of in record.items():
+        head = json.dumps({name: value for name, value in of.items() if name != "injections"})[:-1]
+        lines = ",\n".join(f"  {json.dumps(one)}" for one in of["injections"])
+        classes.append(f'"{failure}": {head}, "injections": [\n{lines}\n]}}')
+    RECORD.write_text("{\n" + ",\n".join(classes) + "\n}\n")
+    (ROOT / "docs" / "failures.md").write_text(report(record))
+
+
+def main() -> None:
+    record = recorded()
+    made = {"commit": commit(), "code": code(), "date": f"{datetime.now(UTC):%Y-%m-%d}", "machine": machine()}
+    wanted = os.environ.get("CLASSES")
+    left = to_do(record, made["code"], set(wanted.split(",")) if wanted else {case.name for case in ALL})
+    localcluster("up")  # a run that was broken off may have left a part of it stopped
+    install()
+    with Progress() as progress:
+        task = progress.add_task("start", total=len(left))
+        writing = threading.Lock()
+
+        def hurt(changes: dict[str, Any], cases: list[Case | Trouble]) -> None:
+            with hurt_job(changes) as job:
+                for case in cases:
+                    job.wait("the pace of a step is known", lambda status: "step" in _paces(status))
+                    between = STEPS_BETWEEN[isinstance(case, Case) and case.replaces]
+                    job.wait_step(int(job.status().get("highestStep") or 0) + between)
+                    done = endure(job, case) if isinstance(case, Trouble) else inject(job, case)
+                    with writing:
+                        add(record, done, made)
+                        write(record)
+                    progress.update(task, advance=1, description=case.name)
+
+        for site in dict.fromkeys(case.site for case in left):
+            cases = [case for case in left if case.site is site]
+            at_once = 2 if site in MOSTLY_WAIT else 1
+            several = ceil(len(cases) / MOST_OF_A_JOB[site]) if site in MOST_OF_A_JOB else at_once
+            with site() as changes, ThreadPoolExecutor(at_once) as threads:
+                for found in [threads.submit(hurt, changes, cases[first::several]) for first in range(several)]:
+                    found.result()
+    print((ROOT / "docs" / "failures.md").read_text())
+
+
+@contextmanager
+def hurt_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
+    """It would train forever."""
+    namespace = f"failures-{uuid.uuid4().hex[:8]}"
+    kubectl("create", "namespace", namespace)
+    for beside in (jobs.SECRET, jobs.SCRIPTS):
+        kubectl("apply", "-n", namespace, "-f", "-", stdin=beside)
+    body = jobs.tiny("hurt", namespace, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
+    body["spec"] = jobs.merge(body["spec"], changes)
+    kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
+    try:
+        yield jobs.TrainingJob(kubectl, namespace, "hurt", {})
+    finally:
+        kubectl("delete", "namespace", namespace, "--wait=false", check=False)
+
+
+def install() -> None:
+    """The chart, with chaos allowed and the operator as it was built last."""
+    words = ["upgrade", "--install", "deepseekjob", str(ROOT / "charts/deepseekjob"), "-n", "deepseekjob-system"]
+    helm = [
+        str(CACHE / "bin/current/helm"),
+        *words,
+        "--create-namespace",
+        "--take-ownership",
+        "--set",
+        "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest",
+        "--wait",
+    ]
+    environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}
+    subprocess.run(helm, check=True, capture_output=True, env=environment)
+    operator_anew()  # an image of the same name may be a newer one
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,96 @@
+"""Troubles of the site in docs/failures.md for which nothing is to be restarted. Used by `make failures`."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from ciuic_api.conditions import ConditionKind
+from ciuic_operator.kube.informer import SILENCE_SECONDS
+from localcluster.layout import BRIDGE_IP, S3_PORT
+from tests.benchmarks.fault_matrix.cases import RANK
+from tests.benchmarks.fault_matrix.environments import (
+    operator_anew,
+    set_clock,
+    three_ranks,
+    two_ranks,
+    two_ranks_and_a_clock,
+)
+from tests.support.cluster import jobs
+from tests.support.cluster.commands import localcluster
+from tests.support.cluster.faults import cut_off, frozen, silent_watches, slow
+from tests.support.fakes.overloaded_s3 import overloaded
+
+HOUR_SECONDS = 3600
+SILENT_WATCH_SECONDS = SILENCE_SECONDS + 20.0
+"""Longer than the operator listens to a watch that says nothing."""
+
+
+@dataclass(frozen=True)
+class Trouble:
+    name: str
+    what: str
+    lasting: Callable[[jobs.TrainingJob], AbstractContextManager[None]]
+    site: Callable[[], AbstractContextManager[dict[str, Any]]]
+    told: ConditionKind | None = None
+    """It lasts until this is told, which takes a minute."""
+    slot: int | None = None
+    """Of the pod that is named."""
+    seconds: float = 30.0
+    """It lasts so long, where nothing is to be told."""
+
+
+def pod_cut_off(job: jobs.TrainingJob) -> AbstractContextManager[None]:
+    return cut_off(job.pods()[RANK]["status"]["podIP"])
+
+
+@contextmanager
+def s3_overloaded(job: jobs.TrainingJob) -> Iterator[None]:
+    localcluster("stop", "s3")
+    try:
+        with overloaded(S3_PORT, BRIDGE_IP):
+            yield
+    finally:
+        localcluster("start", "s3")
+
+
+@contextmanager
+def api_server_stopped(job: jobs.TrainingJob) -> Iterator[None]:
+    """The operator ends with its Lease. A pod in which it has ended often is started later each time: it gets a new one."""
+    operator_anew()
+    with frozen("apiserver"):
+        yield
+
+
+@contextmanager
+def clock_put_forward(job: jobs.TrainingJob) -> Iterator[None]:
+    set_clock(HOUR_SECONDS)
+    try:
+        yield
+    finally:
+        set_clock(0)
+
+
+TROUBLES = (
+    Trouble(
+        "cut-off",
+        "the operator does not hear a pod",
+        pod_cut_off,
+        three_ranks,
+        ConditionKind.AGENT_UNREACHABLE,
+        slot=RANK,
+    ),
+    Trouble("s3-503", "S3 answers 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
+    Trouble("s3-slow", "S3 works a twentieth of the time", lambda job: slow("s3"), two_ranks),
+    Trouble("api-server", "the API server answers nothing", api_server_stopped, two_ranks),
+    Trouble(
+        "watch",
+        "the operator's watches stay open and say nothing any more",
+        lambda job: silent_watches(),
+        two_ranks,
+        seconds=SILENT_WATCH_SECONDS,
+    ),
+    Trouble(
+        "clock", "the operator's clock is put forward by an hour, and back", clock_put_forward, two_ranks_and_a_clock
+    ),
+)

@@ -1,0 +1,339 @@
+"""`python -m tests.benchmarks.large_job [PODS]`: a job of 1,000 pods is created, loses a rank, and loses 30 pods at once; then as many jobs
+of one pod run side by side.
+
+The local cluster's API server, scheduler and controllers are the real ones, and so is the operator in its pod. kwok pretends
+nodes and kubelets; agents are pretended here, each with its pod's token. The figures go into docs/benchmarks.md.
+"""
+
+import asyncio
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import yaml
+from kubernetes import client, config, watch
+from rich.progress import Progress
+from urllib3.exceptions import ProtocolError
+
+from ciuic_api import names
+from ciuic_api.wire import agent_config
+from ciuic_api.wire.messages import Directive, Metrics, Report
+from ciuic_trainer.agent.operator_client import HubClient
+from localcluster import binaries, go_build, locking
+from localcluster.layout import Layout
+from tests.benchmarks.bench import kubectl
+from tests.benchmarks.comparison.peers import source
+from tests.benchmarks.fault_matrix.__main__ import install
+from tests.support import benchmark_report, builders
+from tests.support.benchmark_report import commit, machine
+from tests.support.cluster import jobs
+from tests.support.cluster.faults import operator_pid
+
+KWOK = go_build.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
+STAGES = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
+"""Of kwok's own source: what its nodes and pods do."""
+NODES = 50
+PRETENDED = {"kwok.x-k8s.io/node": "fake"}
+LOST = 30
+TRAINED_SECONDS = 60.0
+"""By many jobs, while the operator is looked at."""
+NAME = NAMESPACE = "large"
+OPERATOR = "deepseekjob"
+"""Its service account, and the name under which the API server counts its requests."""
+SYSTEM = "deepseekjob-system"
+HUB = f"{OPERATOR}-hub.{SYSTEM}.svc"
+PATIENCE_SECONDS = 1200.0
+
+
+class PretendedAgent:
+    """Does at once what it is told."""
+
+    def __init__(self, pod: Any, token: Path) -> None:
+        environment = {one.name: one.value for one in pod.spec.containers[0].env}
+        self._config = agent_config.decode(environment[agent_config.ENV])
+        self._pod = pod.metadata.name
+        self._client = HubClient(self._config, token, self._report, self._hear)
+        self._fails = False
+        self._sequence = 0
+        self.directive = Directive(attempt=0, run=False, slot=0)
+        self.task = asyncio.create_task(self._client.run())
+
+    def fail(self) -> None:
+        """Its rank is killed."""
+        self._fails = True
+        self._client.changed()
+
+    def _report(self) -> Report:
+        slot, attempt = self.directive.slot, self.directive.attempt
+        self._sequence += 1
+        of = {"boot": self._pod, "sequence": self._sequence, "incarnation": self._config.incarnation, "run": None}
+        if self._fails:
+            return builders.ended(slot, -9, attempt, **of)
+        if not self.directive.run:
+            return builders.quiet(slot, attempt, **of)
+        step = int(time.monotonic())
+        return builders.trains(slot, attempt, step, metrics=Metrics(step=step, loss=1 / step), **of)
+
+    def _hear(self, directive: Directive) -> None:
+        if (directive.attempt, directive.run) != (self.directive.attempt, self.directive.run):
+            self._fails = False
+            self._client.changed()
+        self.directive = directive
+
+
+class Pods:
+    """All there are, with their agents; a thread watches them."""
+
+    def __init__(self, tokens: Path) -> None:
+        self._tokens = tokens
+        self._core = client.CoreV1Api()
+        self._starting: set[asyncio.Task[None]] = set()
+        self.created: set[str] = set()
+        """UIDs."""
+        self.agents: dict[str, PretendedAgent] = {}
+        """By UID."""
+
+    async def follow(self) -> None:
+        """Until it is cancelled."""
+        loop, arrived = asyncio.get_running_loop(), asyncio.Queue[tuple[str, Any]]()
+        stream = watch.Watch()
+
+        def read() -> None:
+            while True:
+                try:
+                    for event in stream.stream(
+                        self._core.list_namespaced_pod, NAMESPACE, resource_version=stream.resource_version
+                    ):
+                        if loop.is_closed():
+                            return
+                        loop.call_soon_threadsafe(arrived.put_nowait, (event["type"], event["object"]))
+                    return
+                except ProtocolError:  # the server ends the watch of one that falls behind
+                    pass
+
+        threading.Thread(target=read, daemon=True).start()  # nobody waits for it: it may never hear anything more
+        try:
+            while True:
+                self._learn(*await arrived.get())
+        finally:
+            stream.stop()
+            for agent in self.agents.values():
+                agent.task.cancel()
+
+    def _learn(self, kind: str, pod: Any) -> None:
+        uid = pod.metadata.uid
+        if kind == "DELETED":
+            if uid in self.agents:
+                self.agents.pop(uid).task.cancel()
+            return
+        self.created.add(uid)
+        if pod.status.phase == "Running" and uid not in self.agents:
+            starting = asyncio.create_task(self._start(pod))
+            self._starting.add(starting)
+            starting.add_done_callback(self._starting.discard)
+
+    async def _start(self, pod: Any) -> None:
+        """With a token that is bound to the pod: a pretended kubelet mounts none."""
+        about = pod.metadata
+        owner = about.owner_references[0]
+        body = client.AuthenticationV1TokenRequest(
+            spec=client.V1TokenRequestSpec(
+                audiences=[names.token_audience(NAMESPACE, owner.name, owner.uid)],
+                bound_object_ref=client.V1BoundObjectReference(
+                    api_version="v1", kind="Pod", name=about.name, uid=about.uid
+                ),
+            )
+        )
+        ask = self._core.create_namespaced_service_account_token
+        answer = await asyncio.to_thread(ask, "default", NAMESPACE, body)
+        file = self._tokens / about.uid
+        file.write_text(answer.status.token)
+        if about.uid not in self.agents:
+            self.agents[about.uid] = PretendedAgent(pod, file)
+
+
+@dataclass(frozen=True)
+class Stage:
+    what: str
+    seconds: float
+    calls: int
+    """Requests of the operator to the API server."""
+
+
+async def measure(pods: int) -> list[Stage]:
+    found: list[Stage] = []
+    with tempfile.TemporaryDirectory() as folder, Progress() as progress:
+        task = progress.add_task("start", total=8)
+        seen = Pods(Path(folder))
+        following = asyncio.create_task(seen.follow())
+
+        async def stage(what: str, holds: Callable[[], bool]) -> None:
+            progress.update(task, description=what)
+            began, calls = time.monotonic(), requests()
+            while not holds():
+                if time.monotonic() > began + PATIENCE_SECONDS:
+                    raise TimeoutError(f"{what}: not within {PATIENCE_SECONDS:.0f} s; {len(seen.created)} pods")
+                await asyncio.sleep(0.02)
+            found.append(Stage(what, time.monotonic() - began, requests() - calls))
+            progress.advance(task)
+
+        def run(attempt: int) -> bool:
+            told = [agent.directive for agent in seen.agents.values()]
+            return len(told) == pods and all(one.run and one.attempt == attempt for one in told)
+
+        selector = {"nodeSelector": PRETENDED, "terminationGracePeriodSeconds": 1}
+        body = jobs.script(NAME, "pass", nodes=pods, podTemplate={"spec": selector})
+        kubectl("apply", "-n", NAMESPACE, "-f", "-", stdin=body)
+        await stage(f"apply to {pods} pods created", lambda: len(seen.created) == pods)
+        await stage("from there until all ranks are told to run", lambda: run(1))
+        next(iter(seen.agents.values())).fail()
+        await stage("a rank dies: until all run again", lambda: run(2))
+        lost, known = kubectl("get", "pods", "-n", NAMESPACE, "-o", "name").stdout.split()[:LOST], len(seen.created)
+        by_force = ("delete", "-n", NAMESPACE, *lost, "--grace-period=0", "--force", "--wait=false")
+        losing = asyncio.create_task(asyncio.to_thread(kubectl, *by_force))
+        await stage(
+            f"{LOST} pods are deleted by force: until all are created anew", lambda: len(seen.created) == known + LOST
+        )
+        await losing
+        await stage("from there until all run again", lambda: run(3))
+
+        await asyncio.to_thread(kubectl, "delete", "dsj", NAME, "-n", NAMESPACE)
+        await stage("it is deleted: until its pods are gone", lambda: not seen.agents)
+        many = [
+            jobs.script(f"{NAME}-{number}", "pass", nodes=1, podTemplate={"spec": selector}) for number in range(pods)
+        ]
+        creating = asyncio.create_task(
+            asyncio.to_thread(kubectl, "create", "-n", NAMESPACE, "-f", "-", stdin=yaml.safe_dump_all(many))
+        )
+        await stage(f"{pods} jobs of one pod are created: until all run", lambda: run(1))
+        await creating
+        until, before = time.monotonic() + TRAINED_SECONDS, operator_seconds()
+        await stage(f"{TRAINED_SECONDS:.0f} s of their training", lambda: time.monotonic() > until)
+        share = (operator_seconds() - before) / TRAINED_SECONDS
+        found[-1] = replace(found[-1], what=f"{found[-1].what}, for which the operator takes {share:.0%} of a core")
+        following.cancel()
+    return found
+
+
+def operator_seconds() -> float:
+    """Of a core, so far."""
+    fields = Path(f"/proc/{operator_pid()}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def requests() -> int:
+    """Of the operator, so far."""
+    text = kubectl("get", "--raw", "/metrics").stdout
+    counted = re.findall(
+        rf'^apiserver_flowcontrol_dispatched_requests_total{{flow_schema="{OPERATOR}".*}} (\S+)$', text, re.MULTILINE
+    )
+    return int(sum(map(float, counted)))
+
+
+FLOW = {
+    "apiVersion": "flowcontrol.apiserver.k8s.io/v1",
+    "kind": "FlowSchema",
+    "metadata": {"name": OPERATOR},
+    "spec": {
+        "priorityLevelConfiguration": {"name": "workload-high"},
+        "matchingPrecedence": 500,
+        "rules": [
+            {
+                "subjects": [{"kind": "ServiceAccount", "serviceAccount": {"name": OPERATOR, "namespace": SYSTEM}}],
+                "resourceRules": [
+                    {
+                        "verbs": ["*"],
+                        "apiGroups": ["*"],
+                        "resources": ["*"],
+                        "clusterScope": True,
+                        "namespaces": ["*"],
+                    }
+                ],
+            }
+        ],
+    },
+}
+
+
+@contextmanager
+def pretended_nodes() -> Iterator[None]:
+    layout = Layout.from_environment()
+    with locking.exclusive(layout):
+        binaries.ensure(layout, [KWOK])
+    nodes = [
+        {
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": {"name": f"pretended-{number}", "labels": PRETENDED, "annotations": PRETENDED},
+        }
+        for number in range(NODES)
+    ]
+    with tempfile.TemporaryDirectory() as folder:
+        files = source(("sigs.k8s.io/kwok", KWOK.version), Path(folder)) / "kustomize/stage"
+        stages = [file for stage in STAGES for file in sorted((files / stage).glob("*.yaml"))]
+        wanted = [file.read_text() for file in stages if file.name != "kustomization.yaml"]
+        (Path(folder) / "stages.yaml").write_text("\n---\n".join(wanted))
+        command = [
+            str(layout.store / KWOK.key / "kwok"),
+            f"--kubeconfig={layout.kubeconfig}",
+            f"--config={folder}/stages.yaml",
+            "--manage-nodes-with-annotation-selector=" + ",".join("=".join(pair) for pair in PRETENDED.items()),
+        ]
+        with (layout.log / "kwok.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as kwok:
+            try:
+                kubectl("apply", "-f", "-", stdin=yaml.safe_dump_all(nodes))
+                kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=120s")
+                yield
+            finally:
+                kubectl("delete", "namespace", NAMESPACE, "--timeout=300s", check=False)
+                kubectl("delete", "node", "-l", ",".join("=".join(pair) for pair in PRETENDED.items()))
+                kwok.terminate()
+
+
+def section(pods: int, stages: list[Stage]) -> str:
+    rows = "\n".join(f"| {one.what} | {one.seconds:.1f} s | {one.calls} | {one.calls / pods:.2f} |" for one in stages)
+    return f"""## One large job
+
+Made by `python -m tests.benchmarks.large_job {pods}` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()},
+where everything runs: a job of {pods} pods on {NODES} nodes that kwok pretends. API server, scheduler, controllers and operator are
+the real ones; agents are pretended, and connect with their pods' tokens.
+
+| what | time | the operator's requests to the API server | for each pod |
+| --- | --- | --- | --- |
+{rows}
+"""
+
+
+def main() -> None:
+    pods = int(sys.argv[1]) if len(sys.argv) > 1 else 1000
+    settings = client.Configuration()
+    config.load_kube_config(str(jobs.kubeconfig()), client_configuration=settings)
+    settings.proxy = None
+    client.Configuration.set_default(settings)
+    install()
+    kubectl("apply", "-f", "-", stdin=FLOW)
+    address = kubectl("get", "service", f"{OPERATOR}-hub", "-n", SYSTEM, "-o", "jsonpath={.spec.clusterIP}").stdout
+    resolve = socket.getaddrinfo
+    # The hub's certificate is for its name in the cluster, which this machine does not resolve.
+    socket.getaddrinfo = lambda host, *rest, **more: resolve(address if host == HUB else host, *rest, **more)
+    with pretended_nodes():
+        kubectl("create", "namespace", NAMESPACE)
+        stages = asyncio.run(measure(pods))
+    written = section(pods, stages)
+    benchmark_report.write(written)
+    print(written)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,26 @@
+"""Ranks of the trainer without a cluster, for tools that measure it."""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ciuic_trainer.ipc.progress import ProgressReader
+from tests.support.processes.ranks import Attempt
+
+WORLD = 2
+
+
+def training(data: Path, steps: int, **more: Any) -> dict[str, Any]:
+    return {"steps": steps, "data": {"path": str(data)}, "eval": {"everySteps": 0}, **more}
+
+
+def wait(attempt: Attempt, tell: Callable[[int], None] = lambda step: None) -> None:
+    """Until the ranks have ended, however long it takes. `tell` hears of the steps of rank 0."""
+    reader = ProgressReader(attempt.envs[0].progress_file)
+    while any(process.is_alive() for process in attempt.processes):
+        seen = reader.read()
+        tell(seen.step if seen is not None else 0)
+        time.sleep(0.1)
+    if any(code != 0 for code in attempt.wait()):
+        raise SystemExit(attempt.outputs())

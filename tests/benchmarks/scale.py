@@ -1,0 +1,304 @@
+"""What one operator process needs for many agents: `python -m tests.benchmarks.scale [AGENTS]`, 10000 by default.
+
+The real hub, gate and planner, and agents pretended in processes of their own, over real WebSockets with TLS on loopback.
+Nothing is written to an API server. The figures go into docs/benchmarks.md, where `make bench` leaves them.
+"""
+
+import asyncio
+import multiprocessing
+import os
+import random
+import ssl
+import statistics
+import struct
+import sys
+import time
+from collections.abc import Coroutine
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import uvloop
+
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire import messages
+from ciuic_operator import planner
+from ciuic_operator.__main__ import collect_rarely
+from ciuic_operator.agent_server import certificates
+from ciuic_operator.agent_server.auth import POD_UID, Extra, Gate
+from ciuic_operator.agent_server.server import Hub
+from ciuic_operator.core.model import World
+from ciuic_operator.kube.informer import Store
+from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
+from ciuic_trainer.agent.operator_client import UNANSWERED_SECONDS, pause_seconds
+from tests.support import benchmark_report, builders
+from tests.support.benchmark_report import commit, machine
+from tests.support.kube_objects import pod_token
+
+T = TypeVar("T")
+PODS = 10
+"""Of each job."""
+CLIENTS = 2
+"""Processes that pretend agents."""
+CONNECTING_AT_ONCE = 32
+LOOK_SECONDS = 5.0
+"""Between two looks at a job that trains."""
+MEASURED_SECONDS = 30.0
+FAILURES = 100
+"""While it is measured, one after another, each in a job of its own."""
+PING, PONG = b"\x89\x00", b"\x8a\x80\0\0\0\0"
+"""Of the WebSocket layer, with nothing in them."""
+
+
+def name_of(number: int) -> tuple[str, str]:
+    """Job and pod of an agent."""
+    job, slot = f"job{number // PODS}", number % PODS
+    return job, f"{job}-{slot}-{slot}"
+
+
+# ---- the agents
+
+
+def frame(report: messages.Report, sequence: int) -> bytes:
+    """A whole message of a client; its mask is of zeros, which leaves the text as it is."""
+    text = messages.encode(msgspec.structs.replace(report, sequence=sequence))
+    return struct.pack("!BBH4x", 0x82, 0x80 | 126, len(text)) + text
+
+
+@dataclass(eq=False)
+class PretendedAgent(asyncio.Protocol):
+    number: int
+    answers: list[float]
+    """Seconds from each report to the directive that answers it."""
+    recoveries: list[float]
+    """Seconds from the report of a failure to the directive of the next attempt."""
+    transport: Any = field(init=False)
+    upgraded: asyncio.Event = field(default_factory=asyncio.Event)
+    sequence: int = 0
+    sent_at: float = 0.0
+    answer_seconds: float = 0.0
+    failed_at: float = 0.0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        job, pod = name_of(self.number)
+        headers = {
+            "Host": "127.0.0.1",
+            "Upgrade": "websocket",
+            "Connection": "Upgrade",
+            "Sec-WebSocket-Version": "13",
+            "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
+            "Authorization": f"Bearer {pod_token(pod, signature=pod)}",
+            messages.HEADER_NAMESPACE: "team",
+            messages.HEADER_JOB: job,
+            messages.HEADER_JOB_UID: job,
+        }
+        lines = [f"GET {messages.PATH} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+        self.transport.write("\r\n".join([*lines, "", ""]).encode())
+
+    def data_received(self, data: bytes) -> None:
+        now = time.monotonic()
+        if PING in data:
+            self.transport.write(PONG)
+        if not self.upgraded.is_set():
+            assert data.startswith(b"HTTP/1.1 101"), data[:200]
+            self.upgraded.set()
+        elif self.failed_at and b'"attempt":2,"run":false' in data:
+            self.recoveries.append(now - self.failed_at)
+            self.failed_at = 0.0
+        elif self.sent_at:
+            self.answer_seconds = now - self.sent_at
+            self.answers.append(self.answer_seconds)
+            self.sent_at = 0.0
+
+    async def report(self) -> None:
+        """As agents do while nothing changes."""
+        await asyncio.sleep(random.random() * messages.REPORT_INTERVAL_SECONDS)
+        while True:
+            if not self.failed_at:
+                self.sequence += 1
+                self.sent_at = time.monotonic()
+                self.transport.write(frame(builders.trains(self.number % PODS), self.sequence))
+            pause = pause_seconds(self.answer_seconds)
+            await asyncio.sleep(pause)
+            if self.sent_at:
+                await asyncio.sleep(messages.REPORT_INTERVAL_SECONDS + UNANSWERED_SECONDS - pause)
+
+    def fail(self) -> None:
+        self.sequence += 1
+        self.failed_at, self.sent_at = time.monotonic(), 0.0
+        self.transport.write(frame(builders.ended(self.number % PODS, -9), self.sequence))
+
+
+async def pretend(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
+    """Connects all, says so, and reports; the figures are of the time after it is told to measure."""
+    context = ssl.create_default_context(cadata=authority.decode())
+    answers: list[float] = []
+    recoveries: list[float] = []
+    agents = [PretendedAgent(number, answers, recoveries) for number in numbers]
+    free = asyncio.Semaphore(CONNECTING_AT_ONCE)
+    loop = asyncio.get_running_loop()
+
+    async def connect(agent: PretendedAgent) -> None:
+        async with free:
+            await loop.create_connection(lambda: agent, "127.0.0.1", port, ssl=context, ssl_handshake_timeout=300)
+            await agent.upgraded.wait()
+
+    await asyncio.gather(*(connect(agent) for agent in agents))
+    reports = [asyncio.create_task(agent.report()) for agent in agents]
+    pipe.send("connected")
+    await asyncio.to_thread(pipe.recv)
+    answers.clear()
+    # The last pods of different jobs: each fails once.
+    for agent in [agent for agent in agents if agent.number % PODS == PODS - 1][: FAILURES // CLIENTS]:
+        agent.fail()
+        await asyncio.sleep(MEASURED_SECONDS * CLIENTS / FAILURES)
+    for task in reports:
+        task.cancel()
+    pipe.send((answers, recoveries))
+    pipe.recv()
+
+
+def client(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
+    run(pretend(numbers, port, authority, pipe))
+
+
+# ---- the operator
+
+
+class Operator:
+    """Hub, gate and planner as `assembly` joins them, without an API server."""
+
+    def __init__(self, agents: int) -> None:
+        names = [name_of(number) for number in range(agents)]
+        self.statuses: dict[str, JobStatus] = {job: builders.status() for job, _ in names}
+        self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
+        template = builders.job(builders.status(next_incarnation=PODS), nodes=PODS)
+        jobs = {job: replace(template, namespace="team", uid=job, name=job) for job in self.statuses}
+        for number, (job, name) in enumerate(names):
+            pod = builders.pod(number % PODS, name=name, uid=name)
+            self.pods.learn(PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod))
+        gate = Gate(
+            review=self.review,
+            find_pod=self.pods.get,
+            find_job=jobs.get,
+            slot_pods=lambda job, slot: self.pods.by("slot", (job.namespace, job.name, slot)),
+        )
+        self.woken: asyncio.Queue[str] = asyncio.Queue()
+        self.hub = Hub(
+            admit=gate.admit,
+            check=gate.check,
+            may_direct=lambda: True,
+            changed=self.woken.put_nowait,
+            refused=lambda code: print(f"refused: {code}"),
+        )
+
+    async def review(self, token: str, audience: str) -> Extra:
+        # Simulated agents put their pod UID in place of the signature.
+        return {POD_UID: (token.rpartition(".")[2],)}
+
+    def look(self, job: str) -> None:
+        pods = tuple(record.pod for record in self.pods.by("job", ("team", job)))
+        of = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
+        plan = planner.plan(World(now=datetime.now(UTC), job=of, pods=pods, agents=self.hub.agents(job)))
+        self.statuses[job] = plan.status
+        self.hub.publish(job, plan.directives)
+
+    async def look_when_woken(self) -> None:
+        while True:
+            self.look(await self.woken.get())
+
+    async def look_again(self) -> None:
+        while True:
+            for job in self.statuses:
+                self.look(job)
+                await asyncio.sleep(LOOK_SECONDS / len(self.statuses))
+
+
+def resident_bytes() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
+
+
+async def measure(agents: int) -> str:
+    operator = Operator(agents)
+    collect_rarely()
+    empty = resident_bytes()
+    authority = certificates.make_authority(datetime.now(UTC))
+    server = certificates.make_server(authority, "127.0.0.1", datetime.now(UTC))
+    port = await operator.hub.start(0, certificates.server_context(server), "127.0.0.1")
+    loops = [asyncio.create_task(operator.look_when_woken()), asyncio.create_task(operator.look_again())]
+    context, pipes = multiprocessing.get_context("spawn"), []
+    for number in range(CLIENTS):
+        ours, theirs = context.Pipe()
+        numbers = range(agents * number // CLIENTS, agents * (number + 1) // CLIENTS)
+        arguments = (numbers, port, authority.certificate_pem, theirs)
+        context.Process(target=client, args=arguments, daemon=True).start()
+        pipes.append(ours)
+
+    async def told(pipe: Connection) -> Any:
+        return await asyncio.to_thread(pipe.recv)
+
+    began = time.monotonic()
+    await asyncio.gather(*map(told, pipes))
+    connecting = time.monotonic() - began
+    used, began = time.process_time(), time.monotonic()
+    for pipe in pipes:
+        pipe.send("measure")
+    figures = await asyncio.gather(*map(told, pipes))
+    share = (time.process_time() - used) / (time.monotonic() - began)
+    memory = (resident_bytes() - empty) / agents
+    for pipe in pipes:
+        pipe.send("end")
+    for loop in loops:
+        loop.cancel()
+    await operator.hub.stop()
+    answers, recoveries = ([seconds for found in figures for seconds in found[part]] for part in (0, 1))
+    print(f"{agents} agents connected in {connecting:.0f} s")
+    return section(agents, share, memory, answers, recoveries)
+
+
+def section(agents: int, share: float, memory: float, answers: list[float], recoveries: list[float]) -> str:
+    load = f"{os.getloadavg()[0]:.0f} processes wanted a core"
+    a_report = 1e6 * share * MEASURED_SECONDS / len(answers)
+    rows = [
+        ("CPU of the operator", f"{100 * share:.0f} % of a core, {a_report:.0f} µs a report"),
+        ("reports answered", f"{len(answers) / MEASURED_SECONDS:.0f} a second"),
+        ("memory", f"{memory / 1024:.0f} KiB an agent"),
+        ("from a report to the directive that answers it", _percentiles(answers)),
+        ("from the report of a dead rank to the next attempt's directive", _percentiles(recoveries)),
+    ]
+    table = "\n".join(f"| {what} | {figure} |" for what, figure in rows)
+    return f"""## Many agents on one operator
+
+Made by `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()},
+where {load}: {agents} agents of {agents // PODS} jobs, pretended by {CLIENTS} processes on the same machine, that report as
+real ones do, over TLS. Hub, gate and planner are the real ones; there is no API server.
+
+| what | figure |
+| --- | --- |
+{table}
+"""
+
+
+def _percentiles(seconds: list[float]) -> str:
+    cuts = statistics.quantiles(seconds, n=100)
+    return f"p50 {1000 * cuts[49]:.1f} ms, p99 {1000 * cuts[98]:.1f} ms"
+
+
+def run(task: Coroutine[Any, Any, T]) -> T:
+    """As the operator does."""
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        return runner.run(task)
+
+
+def main() -> None:
+    written = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
+    benchmark_report.write(written)
+    print(written)
+
+
+if __name__ == "__main__":
+    main()

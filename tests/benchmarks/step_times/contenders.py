@@ -1,0 +1,235 @@
+"""One rank of a contender, forked by __main__ from a process that has imported all of this.
+
+All train the same model from the same weights on the same samples, by ZeRO-3, and recompute each layer in the backward pass. The
+others are written as their documentation has it, and have DeepSpeed's defaults; one has our settings.
+"""
+
+import importlib
+import json
+import os
+import sys
+from collections.abc import Mapping
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import deepspeed
+import torch
+from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs, PartialState
+from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
+
+from ciuic_api.training.spec import Training
+from ciuic_trainer.train.__main__ import main as train
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sources import LocalFiles
+from ciuic_trainer.train.engine_builder import BETAS, EPSILON
+from ciuic_trainer.train.engine_builder import settings as engine_settings
+from ciuic_trainer.train.model.build import transformers_config
+from ciuic_trainer.train.model.document_mask import positions
+from tests.benchmarks import corpus
+
+ENDLESS = 10**6
+RATE = 1e-4
+SAMPLES = 4
+"""Of a rank in a step."""
+
+MODEL = {
+    "vocabularySize": 4096,
+    "hiddenSize": 512,
+    "layers": 6,
+    "attentionHeads": 8,
+    "queryRank": 256,
+    "keyValueRank": 128,
+    "queryRopeSize": 32,
+    "queryNopeSize": 64,
+    "valueSize": 64,
+    "denseSize": 1408,
+    "expertSize": 256,
+}
+
+
+class Gate:
+    """Behind every step each rank waits here until it is its contender's turn again."""
+
+    def __init__(self, driver: Connection) -> None:
+        self._driver = driver
+
+    def show(self, engine: Any) -> None:
+        """That it is ZeRO-3 indeed."""
+        parameters = list(engine.module.parameters())
+        held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
+        self._driver.send({"stage": engine.zero_optimization_stage(), "held": held, "whole": whole})
+
+    def wait(self, loss: float) -> None:
+        self._driver.send({"loss": loss})
+        self._driver.recv()
+
+
+class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
+    """In the order in which our trainer takes them."""
+
+    def __init__(self, training: Training) -> None:
+        source = LocalFiles(Path(training.data.path))
+        self._end_token = source.manifest.end_token
+        self._split = TokenSplit([source], Split.TRAIN, training.tokens_of_sample())
+        self._order = sample_order(self._split.sizes, training.seed, Mixture())
+
+    def __len__(self) -> int:
+        return ENDLESS
+
+    def __getitem__(self, place: int) -> dict[str, torch.Tensor]:
+        tokens = torch.from_numpy(batch(self._split, self._order, place, 1))
+        inputs, targets = tokens[:, :-1], tokens[0, 1:]
+        places = positions(inputs, self._end_token)  # our trainer keeps documents apart
+        return {"input_ids": inputs[0], "position_ids": places[0], "labels": targets, "shift_labels": targets}
+
+
+def prepare(file: Path) -> None:
+    """The configuration; beside it the tokens, and the weights that all begin with."""
+    folder = file.parent
+    fields: dict[str, Any] = {
+        "steps": 10**6,
+        "model": {**MODEL, "pretrained": str(folder / "weights")},
+        "data": {"path": str(corpus.tokens(folder, MODEL["vocabularySize"]))},
+        "sequenceLength": 256,
+        "microBatchSize": SAMPLES,
+        "learningRate": {"peak": 1e-4},
+        "eval": {"everySteps": 0},
+    }
+    training = Training.model_validate(fields)
+    torch.manual_seed(0)
+    sizes = training.model.model_copy(update={"pretrained": None})
+    config = transformers_config(sizes, training.tokens_of_sample())
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "weights")
+    file.write_text(json.dumps(training.to_json()))
+
+
+def ciuic(training: Training, file: Path, gate: Gate) -> None:
+    """As a job runs it, but for the gate."""
+    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build_engine, train_step = loop.build_engine, loop.Trainer.train_step
+
+    def build(*arguments: Any) -> Any:
+        engine = build_engine(*arguments)
+        gate.show(engine.wrapped)
+        return engine
+
+    def step_and_wait(trainer: Any) -> Any:
+        result = train_step(trainer)
+        gate.wait(result.loss)
+        return result
+
+    loop.build_engine, loop.Trainer.train_step = build, step_and_wait
+    sys.exit(train([str(file)], os.environ))
+
+
+def bare(training: Training, file: Path, gate: Gate) -> None:
+    """A loop around deepspeed.initialize."""
+    settings = {**_settings(training), "train_micro_batch_size_per_gpu": SAMPLES}
+    _loop(training, gate, settings, fused=False)
+
+
+def tuned(training: Training, file: Path, gate: Gate) -> None:
+    """The same loop with the settings that our trainer gives DeepSpeed, and its optimizer."""
+    settings = engine_settings(training, torch.float32, Device(torch.device("cpu"), torch.cpu, "gloo"))
+    _loop(training, gate, {**settings, "managed_gradient_accumulation": True}, fused=True)
+
+
+def _loop(training: Training, gate: Gate, settings: dict[str, Any], *, fused: bool) -> None:
+    deepspeed.init_distributed("gloo")
+    model = _model(training)
+    engine, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, fused), config=settings)
+    gate.show(engine)
+    samples = Samples(training)
+    ranks = torch.distributed.get_world_size()
+    sampler: Any = torch.utils.data.DistributedSampler(samples, ranks, torch.distributed.get_rank(), shuffle=False)
+    for inputs in torch.utils.data.DataLoader(samples, SAMPLES, sampler=sampler):
+        loss = engine(**inputs).loss
+        engine.backward(loss)
+        engine.step()
+        gate.wait(loss.item())
+
+
+def accelerate(training: Training, file: Path, gate: Gate) -> None:
+    settings = {**_settings(training), "train_micro_batch_size_per_gpu": SAMPLES}
+    model = _model(training)
+    accelerator = Accelerator(
+        deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings),
+        kwargs_handlers=[InitProcessGroupKwargs(backend="gloo")],
+    )
+    loader = torch.utils.data.DataLoader(Samples(training), SAMPLES)
+    engine, optimizer, loader = accelerator.prepare(model, _optimizer(model, training), loader)
+    gate.show(engine)
+    for inputs in loader:
+        loss = engine(**inputs).loss
+        accelerator.backward(loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        gate.wait(loss.item())
+
+
+def trainer(training: Training, file: Path, gate: Gate) -> None:
+    """Hugging Face's."""
+
+    class Told(TrainerCallback):  # type: ignore[misc]
+        def on_train_begin(self, *_: Any, **__: Any) -> None:
+            gate.show(made.model_wrapped)
+
+        def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **_: Any) -> None:
+            gate.wait(float(logs["loss"]))
+
+    model = _model(training)
+    os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
+    PartialState(backend="gloo")
+    arguments = TrainingArguments(
+        output_dir=str(file.parent),
+        max_steps=ENDLESS,
+        per_device_train_batch_size=SAMPLES,
+        learning_rate=RATE,
+        weight_decay=training.weight_decay,
+        adam_beta1=BETAS[0],
+        adam_beta2=BETAS[1],
+        adam_epsilon=EPSILON,
+        gradient_checkpointing=True,
+        deepspeed={**_settings(training), "train_micro_batch_size_per_gpu": "auto"},
+        accelerator_config={"use_configured_state": True},
+        train_sampling_strategy="sequential",
+        remove_unused_columns=False,
+        logging_steps=1,
+        save_strategy="no",
+        report_to="none",
+    )
+    made = Trainer(model=model, args=arguments, train_dataset=Samples(training), callbacks=[Told()])
+    made.train()
+
+
+def _settings(training: Training) -> dict[str, Any]:
+    return {
+        "gradient_accumulation_steps": 1,
+        "gradient_clipping": training.gradient_clipping,
+        "zero_optimization": {"stage": 3},
+    }
+
+
+def _model(training: Training) -> Any:
+    model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    model.config.use_cache = False
+    model.activation_checkpointing_enable()
+    model.train()
+    return model
+
+
+def _optimizer(model: Any, training: Training, fused: bool = False) -> torch.optim.Optimizer:
+    decay = training.weight_decay
+    return torch.optim.AdamW(model.parameters(), RATE, BETAS, EPSILON, decay, fused=fused or None)
+
+
+def run(contender: str, environ: Mapping[str, str], log: Path, training: Path, driver: Connection) -> None:
+    descriptor = os.open(log, os.O_WRONLY | os.O_CREAT, 0o600)
+    os.dup2(descriptor, 1)
+    os.dup2(descriptor, 2)
+    os.environ |= environ
+    globals()[contender](Training.model_validate_json(training.read_bytes()), training, Gate(driver))

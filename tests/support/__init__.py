@@ -1,0 +1,8 @@
+"""Code shared by tests and benchmarks."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+"""The root directory of the repository."""
+FAKES = ROOT / "tests/support/fakes"
+WORKLOADS = ROOT / "tests/support/workloads"

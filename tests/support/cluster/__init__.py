@@ -1,0 +1,1 @@
+"""Utilities for tests that run jobs on the local Kubernetes cluster."""

@@ -1,0 +1,59 @@
+"""Three nodes that train, with torch on the disk once: pods mount it from the first node's trainer image. Used by `make failures`.
+
+Two pods, each on a node of its own; the third node is free for the pod of one that is lost.
+"""
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from localcluster import builds, images
+from localcluster.layout import Layout
+from tests.support import ROOT
+from tests.support.cluster.commands import localcluster
+
+FIRST, *OTHERS = "node1", "node2", "node3"
+IMAGE = "ciuic/agent-only:test"
+OF_TRAINER = ("/opt/ciuic/venv", "/opt/ciuic/data")
+"""What the light image lacks, or has less of; the rest is of the same base."""
+APART = {
+    "podAntiAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": [
+            {
+                "topologyKey": "kubernetes.io/hostname",
+                "labelSelector": {"matchExpressions": [{"key": "ciuic.io/job", "operator": "Exists"}]},
+            }
+        ]
+    }
+}
+
+
+@contextmanager
+def training_nodes() -> Iterator[dict[str, Any]]:
+    """The fields of `spec` by which a job trains there."""
+    layout = Layout.from_environment()
+    files = layout.run / "trainer-files"
+    files.mkdir(exist_ok=True)
+    localcluster("up", "--nodes", str(1 + len(OTHERS)))
+    dockerfile = ROOT / "tests/e2e/agent_image/Dockerfile"
+    for node in OTHERS:
+        localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", node)
+    images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:latest"), str(files))
+    try:
+        volumes = [
+            {"name": f"files-{number}", "hostPath": {"path": f"{files}{path}"}}
+            for number, path in enumerate(OF_TRAINER)
+        ]
+        mounts = [
+            {"name": f"files-{number}", "mountPath": path, "readOnly": True} for number, path in enumerate(OF_TRAINER)
+        ]
+        container = {"name": "trainer", "volumeMounts": mounts}
+        yield {
+            "image": IMAGE,
+            "podTemplate": {"spec": {"affinity": APART, "volumes": volumes, "containers": [container]}},
+        }
+    finally:
+        localcluster("up", "--nodes", "1")
+        subprocess.run(["umount", str(files)], check=True)
+        images.ctr(layout, "images", "unmount", "--rm", str(files))

@@ -1,0 +1,1 @@
+"""Fake agents, servers and native libraries."""

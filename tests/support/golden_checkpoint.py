@@ -1,0 +1,48 @@
+"""Describes the committed checkpoint in golden/checkpoint-v1, which every release must be able to restore.
+
+Never regenerate or edit those files. When API fields are renamed, update only the spec below.
+
+Two ranks wrote the run. Attempt 2 resumed from step 2, skipped samples 8 to 19 as after a rollback, and saved step 5. Checksum
+blocks are 16 KiB instead of the default size.
+"""
+
+from pathlib import Path
+from typing import Any
+
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+
+DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v1"
+RUN_DIRECTORY = DIRECTORY / "run"
+CHECKPOINT = CheckpointId(5, 2)
+SKIPS = (Skip(first=8, end=20, rate_factor=0.5), Skip(first=36, end=50))
+LINEAGE = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(2, 1), skips=SKIPS))
+NEXT_CURSORS = [32, 50, 54]
+"""The data cursors of steps 6 to 8. Only the checkpoint knows that samples 36 to 49 must be skipped."""
+NEXT_LOSSES = {6: 5.48348618, 7: 5.44355774, 8: 5.43552208}
+"""The losses of the original run, by step."""
+
+
+def training_spec(world_size: int = 2, data: Path = DIRECTORY / "data") -> dict[str, Any]:
+    """Return the run's `spec.training`, with 4 samples per step at any world size."""
+    return {
+        "steps": 8,
+        "model": {
+            "vocabularySize": 256,
+            "hiddenSize": 8,
+            "layers": 2,
+            "attentionHeads": 2,
+            "queryRank": 8,
+            "keyValueRank": 4,
+            "queryRopeSize": 2,
+            "queryNopeSize": 6,
+            "valueSize": 4,
+            "denseSize": 16,
+            "expertSize": 8,
+            "routedExperts": 4,
+        },
+        "data": {"sources": [{"path": str(data), "weight": 2}, {"path": str(data)}]},
+        "sequenceLength": 16,
+        "microBatchSize": 4 // world_size,
+        "learningRate": {"peak": 0.01, "warmupSteps": 2},
+        "eval": {"everySteps": 5, "batches": 1},
+    }

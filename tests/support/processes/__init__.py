@@ -1,0 +1,1 @@
+"""Real servers, operators, agents and ranks that run as local processes."""

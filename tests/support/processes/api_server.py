@@ -1,0 +1,179 @@
+"""A real API server of a test's own: etcd and kube-apiserver as processes on free loopback ports. Used by conftest.
+
+No controllers, no kubelet: pods are what the test says they are, and nothing else changes them. It shares nothing with
+the local cluster but the binaries, so both can run at once.
+"""
+
+import ctypes
+import json
+import os
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import pytest
+
+from ciuic_api.codegen.crd import custom_resource_definition
+from localcluster.binaries import install_api_server
+from localcluster.layout import Layout
+from tests.support.waiting import until
+from tools.python_environment import cache_folder
+
+CACHE = cache_folder()
+TOKEN = "the-admin-of-this-test"
+ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
+"""Says so when the API server serves jobs. `kubectl wait` fails where it comes before the first condition."""
+
+
+@dataclass(frozen=True)
+class ApiServer:
+    url: str
+    kubeconfig: Path
+    kubectl_path: str
+    helm_path: str
+    process_id: int
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """It keeps its connections and answers nothing: calls wait, and watches show nothing."""
+        os.kill(self.process_id, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self.process_id, signal.SIGCONT)
+
+    def run(self, *args: str, stdin: dict[str, Any] | None = None) -> subprocess.CompletedProcess[str]:
+        command = [self.kubectl_path, "--kubeconfig", str(self.kubeconfig), *args]
+        return connected(command, input=json.dumps(stdin) if stdin else None)
+
+    def kubectl(self, *args: str, stdin: dict[str, Any] | None = None) -> str:
+        result = self.run(*args, stdin=stdin)
+        assert result.returncode == 0, f"kubectl {' '.join(args)}: {result.stderr}"
+        return result.stdout
+
+    def get(self, *args: str) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(self.kubectl("get", *args, "-o", "json"))
+        return found
+
+
+def connected(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
+    """kubectl waits ten seconds for a connection, whatever it is told. Where it ends of that it has sent nothing."""
+    while True:
+        done = subprocess.run(command, capture_output=True, text=True, **options)
+        if done.returncode == 0 or "TLS handshake timeout" not in done.stderr:
+            return done
+
+
+@contextmanager
+def running(folder: Path, version: str | None = None, *, install_crd: bool = True) -> Iterator[ApiServer]:
+    """Run an API server of the given Kubernetes version, by default that of the local cluster.
+
+    Services get loopback addresses, so the API server reaches a local webhook through its Service without kube-proxy.
+    """
+    binaries = {name: str(path) for name, path in install_api_server(Layout.from_environment(), version).items()}
+    ports = free_ports(3)
+    etcd_url, url = f"http://127.0.0.1:{ports[0]}", f"https://127.0.0.1:{ports[2]}"
+    (folder / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
+    subprocess.run(["openssl", "genrsa", "-out", str(folder / "sa.key"), "2048"], check=True, capture_output=True)
+    etcd = [
+        binaries["etcd"], "--data-dir", str(folder / "etcd"), "--unsafe-no-fsync", "--log-level=error",
+        "--listen-client-urls", etcd_url, "--advertise-client-urls", etcd_url,
+        "--listen-peer-urls", f"http://127.0.0.1:{ports[1]}",
+    ]  # fmt: skip
+    server = [
+        binaries["kube-apiserver"], f"--etcd-servers={etcd_url}", f"--secure-port={ports[2]}", "--bind-address=127.0.0.1",
+        f"--cert-dir={folder / 'certs'}", f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC",
+        f"--service-account-key-file={folder / 'sa.key'}", f"--service-account-signing-key-file={folder / 'sa.key'}",
+        "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=127.97.0.0/24",
+        "--endpoint-reconciler-type=none",
+    ]  # fmt: skip
+    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    with (folder / "etcd.log").open("wb") as etcd_log, (folder / "apiserver.log").open("wb") as server_log:
+        processes = [start(etcd, etcd_log, environment)]
+        try:
+            processes.append(start(server, server_log, environment))
+            wait_ready(url, processes, folder / "apiserver.log")
+            kubeconfig = write_kubeconfig(folder, url)
+            found = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid)
+            if install_crd:
+                found.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
+                until(lambda: "Established" in found.run(*ESTABLISHED).stdout)
+            # Which a controller would make.
+            found.kubectl("create", "serviceaccount", "default")
+            yield found
+        finally:
+            for process in reversed(processes):
+                process.kill()
+                process.wait()
+
+
+def start(command: list[str], log: BinaryIO, environment: dict[str, str]) -> subprocess.Popen[bytes]:
+    """A process that ends with the test run, however that ends."""
+    return subprocess.Popen(command, stdout=log, stderr=log, env=environment, preexec_fn=die_with_parent)
+
+
+def die_with_parent() -> None:
+    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+
+
+def binary(name: str) -> str:
+    cached = CACHE / "bin/current" / name
+    found = str(cached) if cached.exists() else shutil.which(name)
+    if found is None:
+        pytest.fail(f"no {name}: `make test` builds one together with the local cluster")
+    return found
+
+
+_kept: list[socket.socket] = []
+
+
+def free_ports(count: int) -> list[int]:
+    """For servers that are started later. The ports stay bound here until this process ends: the kernel gives them to nobody who
+    asks for any, and who is told the number may listen there all the same."""
+    ports = []
+    for _ in range(count):
+        kept = socket.socket()
+        kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        kept.bind(("", 0))  # some servers listen on all addresses
+        _kept.append(kept)
+        ports.append(kept.getsockname()[1])
+    return ports
+
+
+def wait_ready(url: str, processes: list[subprocess.Popen[bytes]], log: Path) -> None:
+    """Fails when one of them has ended; one that lives may take any time."""
+    context = ssl._create_unverified_context()
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    request = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})
+    while True:
+        try:
+            with opener.open(request, timeout=5):
+                return
+        except (urllib.error.URLError, ConnectionError, TimeoutError) as error:
+            if any(process.poll() is not None for process in processes):
+                pytest.fail(f"no API server ({error}); its log ends with:\n{log.read_text()[-2000:]}")
+            time.sleep(0.1)
+
+
+def write_kubeconfig(folder: Path, url: str) -> Path:
+    config = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": "test",
+        "clusters": [{"name": "test", "cluster": {"server": url, "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "admin", "user": {"token": TOKEN}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin", "namespace": "default"}}],
+    }
+    path = folder / "kubeconfig"
+    path.write_text(json.dumps(config))
+    return path

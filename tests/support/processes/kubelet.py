@@ -1,0 +1,70 @@
+"""What a kubelet does for the pods of a job: real agents with real ranks, their files and credentials. For tests of long jobs."""
+
+import shutil
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+
+from tests.support.fakes.agent import config_of
+from tests.support.processes.agents import AgentProcess
+from tests.support.processes.live_job import LiveJob
+
+TOKEN_SECONDS = 600.0
+"""After which a kubelet would have written a new one long ago."""
+
+
+class Pods:
+    """`script` is what their ranks run."""
+
+    def __init__(self, job: LiveJob, folder: Path, environment: dict[str, str], script: Path) -> None:
+        self._job = job
+        self._folder = folder
+        self._environment = environment
+        self._script = script
+        self._told_at = time.monotonic()
+        self.agents: dict[str, AgentProcess] = {}
+
+    def refresh_tokens(self) -> None:
+        if time.monotonic() - self._told_at < TOKEN_SECONDS:
+            return
+        self._told_at = time.monotonic()
+        for name in self.agents:
+            self._write_token(name)
+
+    def _write_token(self, name: str) -> None:
+        (self._folder / f"{name}.token").write_text(self._job.token(name))
+
+    def start(self) -> None:
+        """Those that have no agent yet."""
+        for name, pod in self._job.pods().items():
+            if name in self.agents:
+                continue
+            command = (sys.executable, "-u", str(self._script))
+            config = msgspec.structs.replace(config_of(pod), command=command, prefork=False)
+            environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._folder / f"{name}.token")}
+            self._write_token(name)
+            self.agents[name] = AgentProcess(config, self._folder / name, environment)
+            self.agents[name].start()
+
+    def lose(self, name: str) -> None:
+        """The pod, with what it held in memory."""
+        agent = self.agents.pop(name)
+        agent.kill()
+        shutil.rmtree(agent.memory)
+        self._job.kubectl("delete", "pod", name, "--grace-period=0", "--force")
+
+    def lose_memory(self) -> None:
+        """All containers end at once, and what they held in memory is gone with them."""
+        for agent in self.agents.values():
+            agent.kill()
+            shutil.rmtree(agent.memory)
+            agent.start()
+
+    def stop(self) -> None:
+        for agent in self.agents.values():
+            agent.kill()
+
+    def log(self) -> str:
+        return "\n".join(f"--- {name}\n{agent.log[-3000:]}" for name, agent in self.agents.items())

@@ -1,0 +1,119 @@
+"""A job on a real API server, its pods and their pretend agents, for tests of the operator."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, slot_of, token_audience
+from ciuic_api.wire.messages import AgentState
+from tests.support.fakes.agent import PretendAgent, config_of
+from tests.support.processes.api_client import ApiReader, reader
+from tests.support.processes.api_server import ApiServer
+from tests.support.waiting import GUARD_SECONDS, eventually
+
+
+@dataclass
+class LiveJob:
+    api: ApiServer
+    namespace: str
+    name: str = "tiny"
+    agents: dict[str, PretendAgent] = field(default_factory=dict)
+    """By pod name."""
+
+    def apply(self, **spec: Any) -> None:
+        work = {} if "training" in spec else {"command": ["python", "x.py"]}
+        body = {
+            "apiVersion": "ciuic.io/v1alpha1",
+            "kind": "DeepSeekJob",
+            "metadata": {"name": self.name, "namespace": self.namespace, "labels": {"ciuic.io/watchdog": "true"}},
+            "spec": {"nodes": 2, "accelerator": "cpu", **work, **spec},
+        }
+        self.api.kubectl("apply", "--server-side", "-f", "-", stdin=body)
+
+    @property
+    def _reader(self) -> ApiReader:
+        return reader(self.api.kubeconfig)
+
+    def kubectl(self, *args: str) -> str:
+        return self.api.kubectl(*args, "-n", self.namespace)
+
+    def body(self) -> dict[str, Any]:
+        found = self._reader.job(self.namespace, self.name)
+        assert found, f"there is no job {self.name}"
+        return found
+
+    def status(self) -> dict[str, Any]:
+        status: dict[str, Any] = self.body().get("status") or {}
+        return status
+
+    def pods(self) -> dict[str, dict[str, Any]]:
+        return {pod["metadata"]["name"]: pod for pod in self._reader.pods(self.namespace, LABEL_JOB)}
+
+    def uids(self) -> dict[str, str]:
+        return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}
+
+    def events(self) -> list[tuple[str, str]]:
+        return [(item["reason"], item["message"]) for item in self._reader.events(self.namespace)]
+
+    async def has(self, what: str, seconds: float = GUARD_SECONDS, **fields: Any) -> dict[str, Any]:
+        """The status once it has these fields."""
+
+        seen: dict[str, Any] = {}
+
+        def matches() -> bool:
+            seen.clear()
+            seen.update(self.status())
+            return all(seen.get(name) == value for name, value in fields.items())
+
+        try:
+            await eventually(what, matches, seconds, pause=0.1)
+        except AssertionError as error:
+            raise AssertionError(f"{what}: {fields} not within {seconds} s; the status is {seen}") from error
+        return seen
+
+    async def has_pods(self, *names: str) -> None:
+        await eventually(f"pods {names}", lambda: set(self.pods()) == set(names), pause=0.1)
+
+    def bind(self, pod_name: str, node: str) -> None:
+        """As the scheduler does. A pod on a node that is deleted goes when its kubelet says so: here, never."""
+        target = {"apiVersion": "v1", "kind": "Node", "name": node}
+        binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod_name}, "target": target}
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
+        self.api.kubectl("create", "--raw", path, "-f", "-", stdin=binding)
+
+    def agent(self, pod_name: str, **changes: str) -> PretendAgent:
+        """The agent of a pod, with a token that the server bound to it; not started yet."""
+        pod = self.pods()[pod_name]
+        config = config_of(pod)
+        labels = pod["metadata"]["labels"]
+        assert int(labels[LABEL_INCARNATION]) == config.incarnation
+        return PretendAgent(config=config, token=self.token(pod_name, **changes), slot=slot_of(labels[LABEL_SLOT]))
+
+    def token(self, pod_name: str, audience: str = "") -> str:
+        """Of the pod's agent, as a kubelet gets it."""
+        pod = self.pods()[pod_name]
+        config = config_of(pod)
+        audience = audience or token_audience(config.namespace, config.job, config.job_uid)
+        bound = ["--bound-object-kind=Pod", f"--bound-object-name={pod_name}"]
+        bound.append(f"--bound-object-uid={pod['metadata']['uid']}")
+        return self.kubectl("create", "token", "default", f"--audience={audience}", *bound).strip()
+
+    def connect(self) -> None:
+        """Pods without an agent get one."""
+        for name in self.pods():
+            if name not in self.agents:
+                self.agents[name] = self.agent(name)
+                self.agents[name].start()
+
+    async def runs(self, **spec: Any) -> None:
+        """Applies the job and brings it to Running."""
+        self.apply(**spec)
+        await self.has_pods("tiny-0-0", "tiny-1-1")
+        self.connect()
+        await self.has("it runs", state="Running", attempt=1)
+
+    async def stop_agents(self) -> None:
+        for agent in self.agents.values():
+            await agent.stop()
+
+    def states(self) -> list[AgentState]:
+        return [agent.state for agent in self.agents.values()]

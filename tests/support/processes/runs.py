@@ -1,0 +1,83 @@
+"""A run's objects on an S3 server, as ranks and slot 0 write them, and as a look at the run tells them. For the agent's tests."""
+
+from pathlib import Path
+
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Owner, RunState
+from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.checkpointing.manifest import ShardRecord, best_of, checksums
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import Store
+from tests.support.builders import agent_config
+from tests.support.processes.agents import JOB_UID, attempt_link
+from tests.support.processes.s3_server import Gateway
+
+WORLD = 2
+PREFIX = "runs/team/tiny"
+FIRST = attempt_link(1)
+
+
+def new_run(s3: Gateway, contract: str = "contract", world_size: int = WORLD) -> RunStore:
+    return RunStore(Store(s3.config()), PREFIX, world_size=world_size, contract=contract)
+
+
+def config(s3: Gateway, uid: str = JOB_UID) -> AgentConfig:
+    return agent_config(job_uid=uid, nodes=WORLD, store=s3.config())
+
+
+def content(checkpoint: CheckpointId, rank: int, size_bytes: int = 1000) -> bytes:
+    return (f"{checkpoint}/{rank};".encode() * size_bytes)[:size_bytes]
+
+
+def put(run: RunStore, checkpoint: CheckpointId, rank: int, size_bytes: int = 1000) -> None:
+    put_data(run, checkpoint, rank, content(checkpoint, rank, size_bytes))
+
+
+def put_data(run: RunStore, checkpoint: CheckpointId, rank: int, data: bytes) -> None:
+    payload = memoryview(data)
+    record = ShardRecord(
+        rank=rank,
+        world_size=WORLD,
+        checkpoint=checkpoint,
+        size_bytes=len(data),
+        crc32s=checksums(payload),
+        best=best_of(payload),
+    )
+    run.put_shard(record, Window(payload))
+
+
+def save(run: RunStore, step: int, link: Attempt, lineage: tuple[Attempt, ...] = ()) -> CheckpointId:
+    checkpoint = CheckpointId(step, link.attempt)
+    for rank in range(WORLD):
+        put(run, checkpoint, rank)
+    assert run.commit(checkpoint, (*lineage, link)) == []
+    return checkpoint
+
+
+def look(s3: Gateway, run: RunStore, attempt: int = 9, parent: int | None = None, **told: object) -> RunState:
+    watch = RunWatch(config(s3), "boot", run)
+    watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **told)  # type: ignore[arg-type]
+    watch.look(attempt)
+    assert watch.seen is not None
+    return watch.seen
+
+
+def read(run: RunStore, checkpoint: CheckpointId, rank: int) -> bytes:
+    _, pieces = run.read_shard(checkpoint, rank)
+    return b"".join(pieces)
+
+
+def file(s3: Gateway, name: str) -> Path:
+    return s3.bucket_path / PREFIX / name
+
+
+def alter(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def owner(attempt: int, uid: str = "mine") -> Owner:
+    return Owner(uid=uid, cluster="cluster-1", namespace="team", name="tiny", attempt=attempt)

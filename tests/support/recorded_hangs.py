@@ -1,0 +1,18 @@
+"""Hangs as agents told of them: written by `component/agent/test_hangs.py`, read by `unit/operator/test_culprit.py`."""
+
+import msgspec
+
+from ciuic_api.wire.messages import Stack
+from tests.support import ROOT
+
+FOLDER = ROOT / "tests/unit/operator/recorded"
+
+
+class Hang(msgspec.Struct, frozen=True):
+    stacks: tuple[Stack, ...]
+    places: dict[int, tuple[int, int]]
+    """Step and micro-step by rank."""
+
+
+def recorded(how: str) -> Hang:
+    return msgspec.json.decode((FOLDER / f"{how}.json").read_bytes(), type=Hang)

@@ -1,0 +1,57 @@
+"""Shards of a small made-up model as ranks of any world size would write them, for tests of what reads them. No torch."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.resharding import PARTITIONED
+from ciuic_trainer.checkpointing.shard_format import ShardIdentity, TensorSpec, layout
+
+Array = npt.NDArray[np.float32]
+
+NORM = "model.norm.weight"
+GATE_UP, DOWN = "model.layers.1.mlp.experts.gate_up_proj", "model.layers.1.mlp.experts.down_proj"
+EXPERTS, WIDTH, INNER = 2, 3, 5
+SHAPES = {NORM: (3,), GATE_UP: (EXPERTS, 2 * INNER, WIDTH), DOWN: (EXPERTS, WIDTH, INNER)}
+GROUPS = [[NORM, DOWN], [GATE_UP]]
+BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
+PADDING = 777.0
+
+
+def whole(kind: str, name: str, shape: tuple[int, ...]) -> Array:
+    """A parameter or one of its moments; no value is there twice."""
+    begin = 1000 * PARTITIONED.index(kind) + 100 * list(SHAPES).index(name)
+    return (np.arange(np.prod(shape), dtype=np.float32) + begin).reshape(shape)
+
+
+def shard(
+    checkpoint: CheckpointId, rank: int, world_size: int, shapes: Mapping[str, tuple[int, ...]] = SHAPES
+) -> bytes:
+    tensors: dict[str, npt.NDArray[Any]] = {
+        f"buffer.{BIAS}": np.array([0.5, -0.5], np.float32),
+        "rng.python": np.arange(7) + rank,
+    }
+    for kind in PARTITIONED:
+        for number, group in enumerate(GROUPS):
+            tensors[f"{kind}.{number}"] = np.concatenate(
+                [_part(whole(kind, name, shapes[name]), rank, world_size) for name in group]
+            )
+    types = {"float32": "F32", "int64": "I64"}
+    specs = [TensorSpec(name, types[tensor.dtype.name], tensor.shape) for name, tensor in tensors.items()]
+    state = {
+        "layout": [[[name, list(shapes[name])] for name in group] for group in GROUPS],
+        "digests": {kind: 10 ** (rank + 3) + number for number, kind in enumerate(PARTITIONED)},
+        "rng": {"of rank": rank},
+        "train": {"step": checkpoint.step},
+    }
+    made = layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
+    return b"".join(made.chunks(lambda spec: memoryview(tensors[spec.name].tobytes())))
+
+
+def _part(parameter: Array, rank: int, world_size: int) -> Array:
+    size = -(-parameter.size // world_size)
+    part = parameter.reshape(-1)[rank * size : (rank + 1) * size]
+    return np.concatenate([part, np.full(size - part.size, PADDING, np.float32)])

@@ -1,0 +1,99 @@
+"""Three ranks that meet in real collectives until rank 1 stays away: `collective_rank.py HOW BACKEND`. Started by the agent."""
+
+import ctypes
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed
+from torch.utils.data import DataLoader, Dataset
+
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+
+BEFORE = 25
+CULPRIT = 1
+
+
+class Samples(Dataset[int]):
+    """Its worker process stops moving at one sample, with the culprit waiting for it."""
+
+    def __init__(self, stop_at: int) -> None:
+        self._stop_at = stop_at
+
+    def __len__(self) -> int:
+        return 100_000
+
+    def __getitem__(self, index: int) -> int:
+        if index == self._stop_at:
+            time.sleep(3600)
+        return index
+
+
+def crunch() -> None:
+    while True:
+        pass
+
+
+def take_twice() -> None:
+    lock = threading.Lock()
+    lock.acquire()
+    lock.acquire()
+
+
+def keep_the_interpreter() -> None:
+    ctypes.PyDLL(None).sleep(3600)
+
+
+def read_what_never_comes() -> None:
+    path = Path(os.environ["CIUIC_PROGRESS_FILE"]).with_suffix(".pipe")
+    os.mkfifo(path)
+    path.read_text()
+
+
+def main(how: str, backend: str) -> None:
+    device = torch.device("cpu") if backend == "gloo" else torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    torch.distributed.init_process_group(backend, device_id=None if backend == "gloo" else device)
+    rank = torch.distributed.get_rank()
+    progress = ProgressWriter(Path(os.environ["CIUIC_PROGRESS_FILE"]), int(os.environ["CIUIC_ATTEMPT"]))
+    progress.enter(Phase.STEP)
+    stop_at = BEFORE if how == "loader" and rank == CULPRIT else -1
+    batches = iter(DataLoader(Samples(stop_at), batch_size=1, num_workers=1 if how == "loader" else 0))
+    value = torch.ones(4, device=device)
+    clone: Any = torch.distributed.new_group() if how == "elsewhere" else None  # as DeepSpeed has one for gradients
+    if clone is not None:
+        torch.distributed.all_reduce(value, group=clone)
+    for step in range(100_000):
+        next(batches)
+        with progress.within(Phase.CHECKPOINT):  # so short that nobody ever sees it
+            if rank == CULPRIT and step == BEFORE and how == "stopped":
+                os.kill(os.getpid(), signal.SIGSTOP)
+        if rank == CULPRIT and step == BEFORE:
+            match how:
+                case "loop":
+                    crunch()
+                case "lock":
+                    take_twice()
+                case "gil":
+                    keep_the_interpreter()
+                case "input":
+                    read_what_never_comes()
+                case "another":
+                    torch.distributed.broadcast(value, src=0)
+                case "elsewhere":
+                    torch.distributed.all_reduce(value, group=clone)
+                case "missing":
+                    torch.distributed.barrier()
+                    continue
+        torch.distributed.all_reduce(value)
+        value.tolist()  # a GPU's rank calls on, and waits where it wants a result
+        progress.step(step + 1)
+        time.sleep(0.01)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

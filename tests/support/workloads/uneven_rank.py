@@ -1,0 +1,58 @@
+"""A rank of the built-in trainer with the pauses of a large job, most of them longer than a step may stand still. It is the
+command of the ranks in `test_long_job`, which says in PAUSE_SECONDS how long they are.
+"""
+
+import itertools
+import os
+import random
+import sys
+import time
+from typing import Any
+
+from ciuic_trainer.ipc.progress import Phase
+from ciuic_trainer.train import __main__ as entry
+from ciuic_trainer.train.checkpoints.manager import Checkpoints
+from ciuic_trainer.train.metrics.evaluate import Evaluation
+from ciuic_trainer.train.step import Stepper
+
+PAUSE_SECONDS = float(os.environ["PAUSE_SECONDS"])
+STEP_SECONDS = float(os.environ["STEP_SECONDS"])
+COMPILES_EVERY_STEPS = 60
+chance = random.Random(int(os.environ["RANK"]))  # each rank has others: they wait for each other
+
+
+def slowed(owner: Any, method: str, seconds: Any) -> None:
+    original = getattr(owner, method)
+
+    def slow(*arguments: Any, **named: Any) -> Any:
+        time.sleep(seconds())
+        return original(*arguments, **named)
+
+    setattr(owner, method, slow)
+
+
+def uneven() -> float:
+    """Now and then five times as long as usual."""
+    return chance.uniform(0.2, 1.0) * STEP_SECONDS * (5 if chance.random() < 0.02 else 1)
+
+
+def compiling_now_and_then(make: Any) -> Any:
+    """The first step is compiled, and each that comes COMPILES_EVERY_STEPS later: as a script tells of it."""
+    made = itertools.count()
+
+    def step(stepper: Stepper, *arguments: Any) -> Any:
+        if next(made) % COMPILES_EVERY_STEPS == 0:
+            with stepper.progress.within(Phase.COMPILE):
+                time.sleep(PAUSE_SECONDS)
+        time.sleep(uneven())
+        return make(stepper, *arguments)
+
+    return step
+
+
+Stepper.make = compiling_now_and_then(Stepper.make)  # type: ignore[method-assign]
+slowed(Evaluation, "loss", lambda: chance.uniform(0.9, 1.1) * PAUSE_SECONDS)
+slowed(Checkpoints, "save", lambda: chance.uniform(0.0, 1.0) * PAUSE_SECONDS)
+
+if __name__ == "__main__":
+    sys.exit(entry.main((), os.environ))

@@ -1,0 +1,69 @@
+"""What pods and their ranks get of each accelerator's row."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.accelerators import row_of
+from ciuic_api.wire import agent_config
+from ciuic_api.wire.messages import Directive
+from ciuic_operator.pods.builder import Platform, rank_pod
+from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.ipc.rank_env import RankEnv
+from tests.support.builders import job
+
+PLATFORM = Platform(hub_url="wss://hub.system.svc:8443/v1/agent", hub_ca_pem="CA", cluster="cluster-1")
+CUSTOM = {
+    "resource": "example.com/npu",
+    "backend": "xccl",
+    "device": "xpu",
+    "environmentPrefix": "XCCL",
+    "plugin": "torch_xpu",
+}
+
+
+@pytest.mark.parametrize(
+    ("accelerator", "resource", "backend", "device", "plugin", "interface"),
+    [
+        ("nvidia", "nvidia.com/gpu", "nccl", "cuda", None, {"NCCL_SOCKET_IFNAME": "=ib0"}),
+        ("ascend", "huawei.com/Ascend910", "hccl", "npu", "torch_npu", {"HCCL_SOCKET_IFNAME": "=ib0"}),
+        ("cambricon", "cambricon.com/mlu", "cncl", "mlu", "torch_mlu", {"CNCL_SOCKET_IFNAME": "ib0"}),
+        ("cpu", None, "gloo", "cpu", None, {"NCCL_SOCKET_IFNAME": "=ib0"}),
+        ("custom", "example.com/npu", "xccl", "xpu", "torch_xpu", {"XCCL_SOCKET_IFNAME": "ib0"}),
+    ],
+)
+def test_each_vendor_has_its_own(
+    tmp_path: Path,
+    accelerator: str,
+    resource: str | None,
+    backend: str,
+    device: str,
+    plugin: str | None,
+    interface: dict[str, str],
+) -> None:
+    described: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "custom" else {}
+    of = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **described)
+    pod = rank_pod(of, 0, 0, PLATFORM)
+    (container,) = pod["spec"]["containers"]
+    assert container["resources"].get("limits") == ({resource: "8"} if resource else None)
+
+    (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
+    launch = Launch(agent_config.decode(config), {}, tmp_path, tmp_path / "scratch")
+    environ = launch.ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))[0].environ
+    names = {name: value for name, value in environ.items() if name.endswith("_SOCKET_IFNAME")}
+    assert names == interface | {"GLOO_SOCKET_IFNAME": "ib0"}
+    assert environ["DS_ACCELERATOR"] == device
+    row = row_of(RankEnv.from_environ(environ).accelerator)
+    assert (row.backend, row.device, row.plugin) == (backend, device, plugin)
+
+
+@pytest.mark.parametrize(
+    ("fields", "forks"),
+    [({}, True), ({"prefork": "Never"}, False), ({"accelerator": "ascend"}, False)],
+    ids=["as a rule", "not wanted", "not possible"],
+)
+def test_ranks_are_forked(fields: dict[str, Any], forks: bool) -> None:
+    (container,) = rank_pod(job(**({"accelerator": "cpu"} | fields)), 0, 0, PLATFORM)["spec"]["containers"]
+    (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
+    assert agent_config.decode(config).prefork == forks

@@ -1,0 +1,78 @@
+"""Which checkpoints fit a job, and what is said of those that do not."""
+
+import json
+
+import pytest
+
+from ciuic_api.schema import without_nulls
+from ciuic_api.training.compatibility import contract, difference
+from ciuic_api.training.model import SIZES, Model, Routing
+from ciuic_api.training.spec import Training
+
+OURS = contract(Training(steps=100))
+
+
+def of(**changes: object) -> str:
+    return contract(Training.model_validate({"steps": 100, **changes}))
+
+
+def test_what_may_change_changes_nothing() -> None:
+    assert difference(of(steps=200, weightDecay=0.0, microBatchSize=2, model={"biasUpdateRate": 0}), OURS) == ""
+
+
+def test_what_differs_is_named_with_both_values() -> None:
+    assert difference(of(seed=43), OURS) == "seed is 43 in the checkpoint and 42 in this job"
+    assert (
+        difference(of(model={"layers": 4}), OURS) == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
+    )
+
+
+def test_null_is_a_value_in_config_json() -> None:
+    """transformers has defaults that are none: 1536 for `q_lora_rank`, 4096 for `sliding_window`."""
+
+    def with_config(**given: object) -> dict[str, object]:
+        config = {"model_type": "mistral", "vocab_size": 256, "hidden_size": 8, "num_hidden_layers": 1, **given}
+        return {"config": config, "parameters": 9999}
+
+    written, left_out = with_config(sliding_window=None), with_config()
+    sent = Training.model_validate({"steps": 1, "model": written}).to_json()
+    assert sent["model"]["config"] == written["config"] == without_nulls(written)["config"]
+    told = difference(of(model=written), of(model=left_out))
+    assert told == "model.config.sliding_window is null in the checkpoint and not set in this job"
+
+
+def test_many_differences_are_counted() -> None:
+    told = difference(of(seed=1, model={"layers": 4, "hiddenSize": 128, "vocabularySize": 512}), OURS)
+    assert told.count(" in the checkpoint and ") == 3 and told.endswith("; and 1 more")
+
+
+def test_what_can_not_be_read_fits_nothing() -> None:
+    assert difference("5ab0", OURS) == 'the compatibility key "5ab0" is malformed'
+    assert difference("[1]", OURS) != "" and difference("", OURS) != ""
+
+
+def test_key_does_not_depend_on_the_data_location() -> None:
+    assert of(data={"path": "s3://another-bucket/tokens"}) == OURS
+
+
+def test_new_model_field_with_a_default_does_not_change_the_key() -> None:
+    class ExtendedModel(Model):
+        added: int = 1
+
+    assert contract(Training(steps=100, model=ExtendedModel())) == OURS
+
+
+@pytest.mark.parametrize("name", SIZES)
+def test_every_architecture_field_changes_the_key(name: str) -> None:
+    default = getattr(Model().architecture(), name)
+    value = Routing.SOFTMAX if default is Routing.SIGMOID else default * 2
+    assert difference(of(model={name: value}), OURS)
+
+
+def test_unsupported_key_version_is_reported() -> None:
+    assert "has version 2, but this release supports version 1" in difference('{"version":2}', OURS)
+
+
+def test_children_of_a_very_long_name_are_compared_as_one_value() -> None:
+    stored = json.dumps(json.loads(OURS) | {"x" * 1000: {"a": 1, "b": 2}})
+    assert difference(stored, OURS).count("x" * 1000) == 1

@@ -1,0 +1,122 @@
+"""Specs that the CRD schema accepts, but that the operator and the CLI must reject."""
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_cli.commands import submit
+from ciuic_cli.common.errors import CliError
+from ciuic_operator import planner
+from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
+from ciuic_operator.core.model import CreatePod
+from ciuic_operator.pods.builder import rank_pod
+from tests.component.operator.test_parse import body
+from tests.support.builders import PATH, restarting, world
+from tests.unit.operator.test_manifests import PLATFORM
+
+Json = dict[str, Any]
+LLAMA = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1}
+
+
+def make_job(**spec: Any) -> Json:
+    return body(checkpoint={"path": PATH}, **spec)
+
+
+def pod_spec(**fields: Any) -> Json:
+    return {"podTemplate": {"spec": fields}}
+
+
+def trainer(**fields: Any) -> Json:
+    return pod_spec(containers=[{"name": "trainer", **fields}])
+
+
+def model(**fields: Any) -> Json:
+    return {"training": {"steps": 1, "model": fields}}
+
+
+def node_selector_terms(count: int) -> Json:
+    required: Json = {"nodeSelectorTerms": [{}] * count}
+    return pod_spec(affinity={"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}})
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        (pod_spec(nodeSelecter={"a": "b"}), "spec.nodeSelecter is an unknown field; did you mean nodeSelector?"),
+        (trainer(resources={"limit": {}}), "containers[0].resources.limit is an unknown field; did you mean limits?"),
+        ({"podTemplate": {"metadata": {"name": "x"}}}, "podTemplate.metadata.name is an unknown field"),
+        ({"podTemplate": {"metadata": {"labels": {"ciuic.io/slot": "1"}}}}, "only the operator can set"),
+        ({"podTemplate": {"metadata": {"labels": {"ciuic.io/watchdog": "true"}}}}, "move it to the job's metadata"),
+        (trainer(env=[{"name": "A", "value": 1}]), "env[0].value is 1; write a string in quotes"),
+        (trainer(resources={"limits": {"memory": "1e999"}}), "memory is '1e999'; write a quantity"),
+        (trainer(volumeMounts=[{"name": name, "mountPath": "/a"} for name in "ab"]), "2 entries with mountPath /a"),
+        (trainer(image="other:1"), "sets the trainer's image to other:1"),
+        (pod_spec(tolerations={"key": "a"}), "tolerations is {'key': 'a'}; write a list"),
+        (node_selector_terms(33), "nodeSelectorTerms has 33 terms"),
+        (pod_spec(tolerations=[{}] * 9000), "spec.podTemplate is too large"),
+        (pod_spec(hostname="x" * 102_400), "spec.podTemplate has 100 KiB"),
+        (pod_spec(hostname="x" * 40_000) | {"nodes": 4096}, "4096 nodes can have at most 32 KiB"),
+        (model(config=LLAMA | {"x": json.loads("[" * 40 + "]" * 40)}), "spec.training is nested more than 32"),
+        (model(preset="DeepSeek-V2-Lite"), "training.data is required"),
+        (model(config=LLAMA, parameters=9), "training.data is required"),
+        (model(pretrained="/models/mine"), "training.data is required"),
+        (model(hiddenSize=4096), "training.data is required"),
+        ({"watchdog": {"logRules": [{"name": "r", "pattern": "a{,99999999999}"}]}}, "not a valid RE2 pattern"),
+    ],
+)
+def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
+    plan = planner.plan(world(parse(make_job(**spec)).job))
+    assert plan.reason is Reason.INVALID_SPEC
+    assert message in plan.status.message
+    assert not any(isinstance(action, CreatePod) for action in plan.actions)
+    with pytest.raises(CliError) as raised:
+        submit.check(make_job(**spec), "job.yaml")
+    assert message in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        trainer(resources={"limits": {"cpu": 0.5, "memory": 1e9}, "requests": None}),
+        trainer(readinessProbe={"httpGet": {"port": 80}}, livenessProbe={"exec": {"command": ["true"]}}),
+        pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
+        model(layers=6),
+        {"nodes": 4096, "training": {"steps": 1, "rankWeights": [1000] * 4096}},
+    ],
+)
+def test_valid_spec_is_accepted(spec: Json) -> None:
+    assert parse(make_job(**spec)).job.problems == ()
+    assert submit.check(make_job(**spec), "job.yaml") == []
+
+
+def test_oversized_spec_is_not_kept_in_memory() -> None:
+    assert parse(make_job(**pod_spec(ballast=[{}] * 330_000))).job.spec is PLACEHOLDER
+
+
+def test_typo_added_during_suspension_blocks_new_pods() -> None:
+    resumed = replace(parse(make_job(**pod_spec(nodeSelecter={}))).job, status=restarting())
+    assert planner.plan(world(resumed)).reason is Reason.INVALID_SPEC
+    with pytest.raises(ValueError, match="nodeSelecter"):
+        rank_pod(resumed, 0, 0, PLATFORM)
+
+
+def test_job_without_any_image_is_rejected() -> None:
+    plan = planner.plan(world(parse(make_job(image=None)).job))
+    assert plan.reason is Reason.INVALID_SPEC
+    assert "spec.image" in plan.message and "trainerImage" in plan.message
+
+
+@pytest.mark.parametrize("spec", [{"image": "mine:1"}, {"image": None} | trainer(image="mine:1")])
+def test_job_image_overrides_the_default(spec: Json) -> None:
+    assert parse(make_job(**spec), "default:1").job.spec.image == "mine:1"
+
+
+def test_new_default_image_applies_only_after_resuming() -> None:
+    started = planner.plan(world(parse(make_job(image=None), "default:1").job)).status.to_json()
+    assert parse(make_job(image=None, status=started), "default:2").job.spec.image == "default:1"
+    suspended = parse(make_job(image=None, status=started | {"state": "Suspended"}), "default:2").job
+    resumed = planner.plan(world(suspended)).status.to_json()
+    assert parse(make_job(image=None, status=resumed), "default:2").job.spec.image == "default:2"

@@ -1,0 +1,209 @@
+"""When many jobs, or several nodes of one, fail at once: restarts wait, longer each time, and nobody is blamed."""
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import CorrelatedFailure, LedgerEntry
+from ciuic_operator import planner
+from ciuic_operator.core.model import Fleet, Node, Plan, World
+from ciuic_operator.planner.recovery.backoff import PAUSE_SECONDS, count_failing_jobs
+from tests.support.builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    JobStatus,
+    State,
+    committed,
+    ended,
+    job,
+    pod,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import KILLED, ONE_DEAD
+
+LATER = 1800.0
+STORM = Fleet(jobs=9, failing=5)
+FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=62.0)
+
+
+FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counted": False, "site": True, "step": 0}
+"""A failure that was the site's, in the ledger."""
+TRIED = status(highest_step=1, ledger=(LedgerEntry.model_validate(FREE | {"reason": "RankKilled"}),))
+"""It failed a minute ago, and was restarted at once."""
+
+
+def look(now: JobStatus, seconds: float = 0.0, fleet: Fleet = STORM, **fields: Any) -> Plan:
+    """At a job of which a rank was killed."""
+    seen = world(job(now, **fields), PODS, ONE_DEAD, fleet=fleet)
+    return planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
+
+
+def test_it_waits_and_goes_on_by_itself() -> None:
+    held = look(TRIED)
+    assert (held.reason, held.status.state, held.status.attempt) == (Reason.SITE_FAULT, State.RESTARTING, 1)
+    assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
+    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.ledger == TRIED.ledger
+    again = look(held.status, 5, fleet=Fleet())
+    assert again.reason is Reason.SITE_FAULT and again.status.pause == held.status.pause, "a calm moment ends no pause"
+    assert not again.urgent
+    gone_on = look(held.status, PAUSE_SECONDS, fleet=Fleet())
+    assert (gone_on.reason, gone_on.status.attempt, gone_on.status.pause) == (Reason.RANK_KILLED, 2, None)
+    assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, "it was not the job's doing"
+
+
+def test_the_first_time_it_is_tried_again_at_once() -> None:
+    """The failures of the others may be their own: a sweep of jobs that are wrong by themselves holds nobody up."""
+    plan = look(status())
+    assert (plan.reason, plan.status.attempt) == (Reason.RANK_KILLED, 2)
+    assert plan.status.budget is None and plan.status.ledger[-1].site
+
+
+def test_a_clock_that_is_put_back_makes_no_pause_longer() -> None:
+    held = look(TRIED, LATER)
+    assert held.reason is Reason.SITE_FAULT and look(held.status, fleet=Fleet()).status.attempt == 2
+
+
+def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
+    """Repeat the failure until the job fails. Return the correlated backoffs in seconds and the last plan."""
+    backoffs: list[float] = []
+    for _ in range(40):
+        plan = planner.plan(seen)
+        if plan.status.state is State.FAILED:
+            return backoffs, plan
+        if plan.reason is Reason.SITE_FAULT:
+            backoffs.append(plan.recheck_after)
+        running = plan.status.model_copy(update={"released": True, "attempt": 1, "state": State.RUNNING})
+        seen = replace(
+            seen, job=replace(seen.job, status=running), now=seen.now + timedelta(seconds=plan.recheck_after)
+        )
+    raise AssertionError("the crash loop never ended")
+
+
+@pytest.mark.parametrize(
+    ("limit_seconds", "expected"),
+    [(3600, [60, 120, 240, 480, 900, 900, 840]), (200, [60, 80]), (0, [])],
+)
+@pytest.mark.parametrize("spec", [{}, {"command": ("python", "train.py")}], ids=["trainer", "script"])
+def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
+    limit_seconds: int, expected: list[int], spec: dict[str, Any]
+) -> None:
+    seen = world(job(status(), **spec), PODS, ONE_DEAD, fleet=STORM, max_correlated_backoff_seconds=limit_seconds)
+    backoffs, last = fail_repeatedly(seen)
+    assert (backoffs, last.reason) == (expected, Reason.CRASH_LOOP)
+
+
+@pytest.mark.parametrize(
+    ("fields", "backs_off"), [({}, False), ({"last_committed": committed(10)}, True), ({"proven": True}, True)]
+)
+def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
+    dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
+    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, fleet=STORM))
+    assert (bool(backoffs), last.reason) == (backs_off, Reason.CRASH_LOOP)
+
+
+def after_backoff(backoff_seconds: int, step: int) -> JobStatus:
+    record = CorrelatedFailure(backoff_seconds=backoff_seconds, last_restart_time="2026-11-30T12:00:00Z", step=step)
+    return status(correlated_failure=record)
+
+
+@pytest.mark.parametrize(("seconds", "step", "counted"), [(60, 0, True), (90_000, 1000, True), (90_000, 0, False)])
+def test_the_total_resets_only_after_a_window_and_progress(seconds: int, step: int, counted: bool) -> None:
+    assert look(after_backoff(1800, step), seconds).status.ledger[-1].counted == counted
+
+
+@pytest.mark.parametrize(("seconds", "step", "counted"), [(300, 1000, False), (300, 0, True), (700, 1000, True)])
+def test_a_quick_recurrence_without_progress_is_still_correlated(seconds: int, step: int, counted: bool) -> None:
+    assert look(after_backoff(60, step), seconds, fleet=Fleet()).status.ledger[-1].counted == counted
+
+
+def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
+    def count(of: JobStatus, seconds: int) -> int:
+        return count_failing_jobs([job(of)], NOW + timedelta(seconds=seconds))[job().namespace].failing
+
+    waiting = look(TRIED).status
+    dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
+    restarted = planner.plan(replace(world(job(waiting), PODS, dead), now=NOW + timedelta(seconds=60))).status
+    assert (count(waiting, 1), count(waiting, 61), count(restarted, 61)) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("fleet", "waits"),
+    [(Fleet(jobs=4, failing=4), False), (Fleet(jobs=50, failing=5), True), (Fleet(jobs=1000, failing=99), False)],
+)
+def test_how_many_are_too_many(fleet: Fleet, waits: bool) -> None:
+    assert (look(TRIED, fleet=fleet).reason is Reason.SITE_FAULT) == waits
+
+
+def test_who_asks_for_a_restart_gets_it() -> None:
+    held = look(TRIED)
+    seen = world(replace(job(held.status), restart_asked="now"), PODS, ONE_DEAD, fleet=STORM)
+    assert planner.plan(seen).status.attempt == 2
+
+
+def test_a_restart_by_hand_ends_the_pause_of_ranks_that_live() -> None:
+    """They stood still when the pause began; nothing else would end it before they train again."""
+    held = look(TRIED).status
+    seen = world(replace(job(held), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
+    plan = planner.plan(seen)
+    assert (plan.reason, plan.status.attempt, plan.status.pause) == (Reason.RESTART_ASKED, 2, None)
+
+
+def test_the_pause_is_no_time_in_which_nobody_saw_the_failure() -> None:
+    held = look(TRIED).status
+    dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
+    plan = planner.plan(replace(world(job(held), PODS, dead), now=NOW + timedelta(seconds=60)))
+    entry = plan.status.ledger[-1]
+    assert plan.status.attempt == 2 and entry.stages is not None
+    assert (entry.stages.detect, entry.stages.decide) == (2100, 60000)
+
+
+def test_the_pause_is_part_of_a_recovery_from_what_only_kubernetes_says() -> None:
+    gone = (pod(0, phase="Failed"), pod(1, phase="Failed"))
+    held = planner.plan(world(job(TRIED), gone, fleet=STORM)).status
+    plan = planner.plan(replace(world(job(held), gone), now=NOW + timedelta(seconds=60)))
+    assert plan.status.ledger[-1].failed_at == "2026-11-30T12:00:00.000Z"
+
+
+def test_ranks_that_go_on_need_no_restart() -> None:
+    """A store that all jobs read from has stood still, and answers again."""
+    held = look(TRIED)
+    seen = world(job(held.status), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
+    plan = planner.plan(seen)
+    assert (plan.reason, plan.status.state, plan.status.pause) == (Reason.TRAINING, State.RUNNING, None)
+
+
+def test_a_suspension_ends_the_pause() -> None:
+    held = look(TRIED).status
+    stopped = look(held, runPolicy={"suspend": True})
+    assert stopped.reason is Reason.SUSPENDING
+    assert look(stopped.status).status.pause is None, "what fails later has nothing to do with it"
+
+
+def test_without_watchdog_the_end_does_not_wait() -> None:
+    assert look(status(), watchdog=False).reason is Reason.WATCHDOG_OFF
+
+
+def two_lost(now: JobStatus) -> World:
+    lost = {name: Node(name=name, ready=False, unreachable=True) for name in ("node0", "node1")}
+    return world(job(now, nodes=3), (pod(0, deleting=True), pod(1, deleting=True), pod(2)), {2: trains(2)}, nodes=lost)
+
+
+def test_several_nodes_at_once_are_tried_again_at_once_and_then_later() -> None:
+    first = planner.plan(two_lost(status()))
+    assert (first.reason, first.status.attempt) == (Reason.NODE_LOST, 2)
+    assert first.status.ledger[-1].node is None and "2 nodes failed at once" in first.message
+    again = first.status.model_copy(update={"released": True, "state": State.RUNNING})
+    held = planner.plan(two_lost(again))
+    assert held.reason is Reason.SITE_FAULT and held.recheck_after == PAUSE_SECONDS
+
+
+def test_ranks_of_several_nodes_that_fail_for_one_are_one_failure() -> None:
+    seen = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
+    plan = planner.plan(seen)
+    assert plan.status.ledger[-1].node == "node1" and not plan.status.ledger[-1].site

@@ -1,0 +1,192 @@
+"""A pod that has to go: when its last checkpoint is waited for, and when nothing can come of it."""
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE as STOPPED
+from ciuic_api.wire.messages import RankState, Report
+from ciuic_api.wire.phases import Phase
+from ciuic_operator import planner
+from ciuic_operator.core.model import Agent, DeletePod, Node, Pod, World
+from tests.support.builders import (
+    PODS,
+    AgentFailure,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    restarting,
+    spec,
+    status,
+    trains,
+    world,
+)
+
+EVICTED: dict[str, Any] = {"deleting": True, "status_reason": "EvictionByEvictionAPI"}
+
+
+def ending(first: Report, second: Report | None, silent_seconds: float = 0.1, **state: Any) -> World:
+    """Slot 1 is asked to end, and its agent says this."""
+    seen = world(job(status()), (pod(0), pod(1, **(state or EVICTED))), {0: first})
+    uid = "pod-1-1"
+    agent = Agent(pod_uid=uid, report=second, connected=True, heard_seconds_ago=silent_seconds) if second else None
+    return replace(seen, agents={**seen.agents, uid: agent} if agent else seen.agents)
+
+
+def standing(slot: int, seconds: float, phase: str = "step") -> Report:
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds),))
+
+
+@pytest.mark.parametrize(
+    "of",
+    [
+        ending(trains(0), trains(1)),
+        ending(trains(0), trains(1), deleting=True),
+        ending(ended(0, STOPPED), ended(1, STOPPED, uploads_done=True)),
+        ending(ended(0, STOPPED), None),
+        ending(ended(0, STOPPED), ended(1, STOPPED, ending=True), phase="Running"),
+    ],
+    ids=["asked", "deleted by hand", "the others still upload", "it has gone before them", "its node shuts down"],
+)
+def test_a_last_checkpoint_is_waited_for(of: World) -> None:
+    plan = planner.plan(of)
+    assert (plan.reason, plan.status.attempt) == (Reason.LEAVING, 1)
+
+
+@pytest.mark.parametrize(
+    ("of", "reason"),
+    [
+        (ending(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True)), Reason.POD_EVICTED),
+        (ending(ended(0, STOPPED, uploads_done=True), None), Reason.POD_EVICTED),
+        (ending(trains(0), None), Reason.POD_EVICTED),
+        (ending(trains(0), trains(1), silent_seconds=6.0), Reason.POD_EVICTED),
+        (ending(standing(0, 31.0), trains(1)), Reason.POD_EVICTED),
+        (ending(standing(0, 1.0, "restore"), trains(1)), Reason.POD_EVICTED),
+        (ending(trains(0), ended(1, 1, failure=AgentFailure(reason="RankExited", message=""))), Reason.POD_EVICTED),
+        (
+            ending(
+                ended(0, STOPPED, uploads_done=True),
+                ended(1, STOPPED, uploads_done=True, ending=True),
+                phase="Running",
+            ),
+            Reason.POD_DELETED,
+        ),
+    ],
+    ids=[
+        "it is there",
+        "and its pod gone",
+        "the pod is gone",
+        "silent",
+        "a rank hangs",
+        "nothing to save",
+        "a rank failed",
+        "it is there, and a node shuts down",
+    ],
+)
+def test_the_job_goes_on_when_nothing_more_can_come_of_it(of: World, reason: Reason) -> None:
+    plan = planner.plan(of)
+    assert (plan.reason, plan.status.attempt, plan.status.restarts.disruption) == (reason, 2, 1)
+
+
+@pytest.mark.parametrize("heard", [(), (0,), (1,)])
+def test_a_new_operator_waits_for_the_agents_of_pods_that_end(heard: tuple[int, ...]) -> None:
+    of = ending(trains(0), trains(1))
+    agents = {pod.uid: of.agents[pod.uid] for pod in of.pods if pod.slot in heard}
+    plan = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=1.0))
+    assert (plan.reason, plan.status.attempt) == (Reason.LEAVING, 1)
+    late = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=16.0))
+    assert (late.reason, late.status.attempt) == (Reason.POD_EVICTED, 2)
+
+
+def test_a_job_that_is_resumed_waits_for_the_last_checkpoint_of_a_pod_that_ends() -> None:
+    stops = job(status(State.SUSPENDING, reason="Suspending"))
+    plan = planner.plan(replace(ending(trains(0), trains(1)), job=stops))
+    assert (plan.status.state, plan.status.attempt) == (State.SUSPENDING, 1)
+    assert all(directive.stop for directive in plan.directives.values())
+    done = ending(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True))
+    for of in (done, world(stops, PODS, {0: trains(0), 1: trains(1)})):
+        assert planner.plan(replace(of, job=stops)).status.attempt == 2
+
+
+def test_a_script_that_ends_well_because_it_was_asked_to_has_not_done_its_work() -> None:
+    """`on SIGTERM: save(); sys.exit(0)` is what most do. Its node shuts down, and the API server does not know yet."""
+    asked = ended(0, 0, ending=True, uploads_done=True)
+    of = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: asked})
+    assert planner.plan(of).status.state is State.RUNNING
+    gone = planner.plan(replace(of, pods=(pod(0, phase="Succeeded"),)))
+    assert (gone.reason, gone.status.restarts.disruption) == (Reason.POD_DELETED, 1)
+    done = replace(of, agents={"pod-0-0": replace(of.agents["pod-0-0"], report=ended(0, 0, uploads_done=True))})
+    assert planner.plan(done).status.state is State.COMPLETE
+
+
+def test_a_pod_with_more_time_to_end_has_it_for_longer_steps() -> None:
+    of = ending(standing(0, 290.0), trains(1))
+    long = job(status(), podTemplate={"spec": {"terminationGracePeriodSeconds": 600}})
+    plan = planner.plan(replace(of, job=long))
+    assert plan.reason is Reason.LEAVING
+    assert {directive.grace_seconds for directive in plan.directives.values()} == {300}
+
+
+@pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.LEAVING), (31.0, Reason.POD_EVICTED)])
+def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason: Reason) -> None:
+    """It does not tell that it moves; since its end it prints nothing."""
+    rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, silent_seconds=seconds)
+    assert planner.plan(ending(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
+
+
+@pytest.mark.parametrize(
+    ("watchdog", "mode", "reason"),
+    [(True, "Act", Reason.LEAVING), (False, "Act", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
+)
+def test_a_pod_stays_on_a_leaving_node_where_living_ranks_are_left_alone(
+    watchdog: bool, mode: str, reason: Reason
+) -> None:
+    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
+    of = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
+    seen = world(of, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
+    assert planner.plan(seen).reason is reason
+
+
+@pytest.mark.parametrize(
+    ("pod_1", "node", "kept_off"),
+    [
+        (pod(1), {"leaving": "karpenter.sh/disrupted"}, True),
+        (pod(1), {"cordoned": True}, False),
+        (pod(1, **EVICTED), {"cordoned": True}, True),
+        (pod(1, **EVICTED), {}, False),
+    ],
+    ids=["it goes", "cordoned", "cordoned and drained", "evicted for another reason"],
+)
+def test_no_pod_returns_to_a_node_that_is_about_to_go(pod_1: Pod, node: dict[str, Any], kept_off: bool) -> None:
+    """A job that tolerates all taints could, and would leave it again, and return."""
+    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
+    seen = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
+    left = planner.plan(seen).status
+    assert [one.node for one in left.avoided] == ["node1"] * kept_off
+    if not kept_off:
+        return
+    gone = left.model_copy(update={"released": False})
+    made = replace(seen, job=job(gone), pods=(pod(0),))
+    assert made.job.keeps_off == ("node1",) and planner.plan(made).status.avoided == left.avoided
+    nowhere = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made.now)
+    late = replace(made, pods=(pod(0), nowhere), now=made.now + timedelta(seconds=60))
+    plan = planner.plan(late)
+    assert plan.reason is Reason.UNSCHEDULABLE and plan.message.endswith("it keeps off node1")
+    another = {"node1": Node(name="node1", ready=True, unreachable=False)}
+    for nodes in ({}, another):
+        assert planner.plan(replace(late, nodes=nodes)).status.avoided == (), "it is gone, or another has its name"
+
+
+def test_more_nodes_about_to_go_than_the_status_has_room_for_are_left_at_once() -> None:
+    """Ranks would start on the rest, and be stopped again."""
+    slots = range(40)
+    taint = "karpenter.sh/disrupted"
+    nodes = {f"node{n}": Node(name=f"node{n}", ready=True, unreachable=False, leaving=taint) for n in slots}
+    reports = {slot: quiet(slot, 2) for slot in slots}
+    plan = planner.plan(world(job(restarting(), nodes=len(slots)), tuple(map(pod, slots)), reports, nodes=nodes))
+    assert len([action for action in plan.actions if isinstance(action, DeletePod)]) == len(slots)

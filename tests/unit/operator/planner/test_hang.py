@@ -1,0 +1,385 @@
+"""Ranks that do not move: when that is a standstill, when it is a hang, and that everything else is left alone."""
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from msgspec.structs import replace as changed
+
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Watchdog
+from ciuic_api.status.job import JobStatus, LedgerEntry, Pace, State
+from ciuic_api.wire.messages import Evidence, GpuFault, NeighbourSeen, PhaseTime, RankState, Report, Stack
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.core.model import EmitEvent, Node, Plan, World
+from ciuic_operator.core.phase_timeouts import pace_key
+from ciuic_operator.diagnosis.heartbeats import ring
+from ciuic_operator.planner import plan
+from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from tests.support.builders import NOW, PODS, job, pod, status, trains, world
+from tests.unit.operator.planner_cases.fixtures import silent
+
+IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
+IN_A_LOOP = ("team/train.py:7 crunch", "team/train.py:90 main")
+PACE = (
+    Pace(phase=Phase.STEP, p99_milliseconds=2_000),
+    Pace(phase=Phase.EVAL, p99_milliseconds=20_000),
+    Pace(phase=Phase.DATA, p99_milliseconds=1),
+)
+
+
+def learned(**fields: Any) -> JobStatus:
+    return status(paces=PACE, paces_of=pace_key(job().spec), **fields)
+
+
+def stands(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
+    rank = RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds)
+    return trains(slot, ranks=(rank,), **fields)
+
+
+def seen(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Evidence:
+    return Evidence(attempt=1, number=number, stacks=(Stack(rank=slot, frames=frames, process_state="S", **fields),))
+
+
+def asked(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
+    since = (NOW - timedelta(seconds=seconds_ago)).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return learned(evidence_number=1, evidence_since=since, **fields)
+
+
+def of(found: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:
+    """`block` is spec.watchdog."""
+    made = job(found, watchdog=watchdog)
+    if block:
+        made = replace(made, spec=made.spec.model_copy(update={"watchdog": Watchdog.model_validate(block)}))
+    return world(made, PODS, dict(enumerate(reports)))
+
+
+def numbers(decided: Plan) -> set[int]:
+    return {directive.evidence for directive in decided.directives.values()}
+
+
+LIMIT = 30.0
+
+
+@pytest.mark.parametrize(
+    ("why", "reports"),
+    [
+        ("below the limit", (stands(0, LIMIT - 1), stands(1, LIMIT - 1))),
+        ("one rank moves", (stands(0, 500.0), stands(1, 1.0))),
+        ("one rank evaluates", (stands(0, 70.0, phase=Phase.EVAL), stands(1, 70.0))),
+        ("one rank writes a checkpoint", (stands(0, 600.0, phase=Phase.CHECKPOINT), stands(1, 600.0))),
+        ("one rank compiles", (stands(0, 600.0, phase=Phase.COMPILE), stands(1, 600.0))),
+        ("storage is away that was quick before", (stands(0, 590.0, phase=Phase.DATA), stands(1, 590.0))),
+        ("one slot was not heard", (stands(0, 600.0),)),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_no_standstill(why: str, reports: tuple[Report, ...]) -> None:
+    decided = plan(of(learned(), *reports))
+    assert decided.reason is Reason.TRAINING
+    assert decided.status.evidence_since is None
+
+
+@pytest.mark.parametrize(
+    ("reports", "seconds"),
+    [
+        ((stands(0, 1.0), stands(1, 1.0)), 5.0),
+        ((stands(0, LIMIT - 2), stands(1, LIMIT - 3)), 1.9),
+        ((stands(0, LIMIT + 1), stands(1, LIMIT - 3)), 2.9),
+        ((stands(0, LIMIT - 0.2), stands(1, LIMIT - 0.2)), 0.5),
+    ],
+    ids=["it trains", "two seconds are left", "one may stand for longer", "reports come once a second"],
+)
+def test_the_next_look_is_when_the_limit_is_over(reports: tuple[Report, ...], seconds: float) -> None:
+    assert plan(of(learned(), *reports)).recheck_after == pytest.approx(seconds)
+
+
+def test_silence_is_no_standstill() -> None:
+    """An agent that is cut off tells nothing new, and what it told last grows old."""
+    stale = of(learned(), stands(0, 600.0), stands(1, 600.0))
+    cut_off = replace(stale.agents["pod-1-1"], heard_seconds_ago=20.0)
+    decided = plan(replace(stale, agents={**stale.agents, "pod-1-1": cut_off}))
+    assert decided.reason is Reason.TRAINING and decided.recheck_after == 5.0
+
+
+def test_first_stacks_are_asked_for() -> None:
+    decided = plan(of(learned(), stands(0, LIMIT + 1), stands(1, LIMIT + 2)))
+    assert decided.reason is Reason.STALLED
+    assert decided.urgent
+    assert (decided.status.state, decided.status.attempt) == (State.RUNNING, 1)
+    assert numbers(decided) == {1}
+    assert "Stalled" not in {c.type for c in decided.status.conditions}, "it is told with what the stacks say"
+
+
+def test_all_stacks_are_waited_for_but_not_long() -> None:
+    reports = (stands(0, 33.0, evidence=seen(0, IN_COLLECTIVE)), stands(1, 33.0))
+    assert plan(of(asked(5.0), *reports)).reason is Reason.STALLED
+    late = (stands(0, 41.0, evidence=seen(0, IN_COLLECTIVE)), stands(1, 41.0))
+    told = plan(of(asked(11.0), *late))
+    assert "name nobody" in told.message and not told.urgent, "a storage that stands still stalls all jobs at once"
+    assert "name nobody" in plan(of(asked(-3600.0), *late)).message, "nor for an hour when the clock is put back"
+
+
+def test_a_culprit_makes_it_a_hang() -> None:
+    waits, stuck = (
+        changed(seen(slot, frames), place=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
+        for slot, frames in enumerate((IN_COLLECTIVE, IN_A_LOOP))
+    )
+    reports = (stands(0, 33.0, evidence=waits), stands(1, 33.0, evidence=stuck))
+    decided = plan(of(asked(), *reports))
+    assert (decided.reason, decided.status.attempt, decided.status.state) == (Reason.HANG, 2, State.RESTARTING)
+    failure = decided.status.last_failure
+    assert failure is not None
+    assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
+    assert "rank 1 (slot 1, pod tiny-1-1, node node1) holds them up" in failure.message
+    assert failure.evidence == "s3://b/evidence/a1/slot-00001-1.json"
+    assert decided.status.evidence_since is None
+    assert decided.status.restarts.software == 1
+    assert {type(action) for action in decided.actions} == {EmitEvent}, "no pod is touched"
+
+
+def test_without_culprit_it_takes_three_times_as_long() -> None:
+    def still(seconds: float) -> Plan:
+        reports = (stands(slot, seconds, evidence=seen(slot, IN_COLLECTIVE)) for slot in (0, 1))
+        return plan(of(asked(), *reports))
+
+    assert still(3 * LIMIT - 1).reason is Reason.STALLED
+    assert still(3 * LIMIT + 1).reason is Reason.HANG
+
+
+FROM_S3 = ("ciuic_trainer/train/data/remote_files.py:32 wait", "ciuic_trainer/train/data/dataset.py:158 read")
+FROM_DISK = ("ciuic_trainer/train/data/dataset.py:147 __getitem__", "ciuic_trainer/train/data/dataset.py:158 read")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "reason"),
+    [
+        pytest.param(("data", FROM_DISK), ("data", FROM_DISK), Reason.STALLED, id="a disk of the network"),
+        pytest.param(("data", ()), ("data", ()), Reason.STALLED, id="one that holds ranks in the kernel"),
+        pytest.param(("data", FROM_S3), ("data", FROM_S3), Reason.STALLED, id="S3"),
+        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_S3), Reason.HANG, id="one pod has no way to S3"),
+        pytest.param(("init", FROM_S3), ("init", FROM_S3), Reason.STALLED, id="weights to begin with"),
+        pytest.param(("step", IN_A_LOOP), ("data", FROM_S3), Reason.HANG, id="one does something else"),
+        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_DISK), Reason.HANG, id="the disk of one alone"),
+    ],
+)
+def test_storage_that_is_away_is_waited_for(
+    first: tuple[str, tuple[str, ...]], second: tuple[str, tuple[str, ...]], reason: Reason
+) -> None:
+    """A restart brings it back no sooner, and three of them would end the job."""
+    both = enumerate((first, second))
+    reports = [stands(slot, 20_000.0, phase=phase, evidence=seen(slot, frames)) for slot, (phase, frames) in both]
+    decided = plan(of(asked(), *reports))
+    assert decided.reason is reason
+    if reason is Reason.STALLED:
+        assert (decided.status.attempt, decided.status.state) == (1, State.RUNNING)
+        assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "True", "and with it an alert"
+        assert "look whether the storage answers" in decided.message
+
+
+@pytest.mark.parametrize("scripted", [True, False])
+def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> None:
+    """A script's workers may be in a deadlock; and who sets a limit wants it kept."""
+    reports = [stands(slot, 20_000.0, phase=Phase.DATA, evidence=seen(slot, FROM_DISK)) for slot in (0, 1)]
+    block: dict[str, Any] = {} if scripted else {"deadlines": {"data": 900}}
+    found = of(asked(), *reports, **block)
+    if scripted:
+        spec = found.job.spec.model_copy(update={"training": None, "command": ("python", "train.py")})
+        found = replace(found, job=replace(found.job, spec=spec))
+    assert plan(found).reason is Reason.HANG
+
+
+def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
+    stopped = changed(seen(1, FROM_S3).stacks[0], process_state="T")
+    reports = (
+        stands(0, 700.0, phase=Phase.DATA, evidence=seen(0, FROM_S3)),
+        stands(1, 700.0, phase=Phase.DATA, evidence=changed(seen(1, FROM_S3), stacks=(stopped,))),
+    )
+    assert plan(of(asked(), *reports)).reason is Reason.HANG
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "reason", "slot"),
+    [
+        (IN_COLLECTIVE, IN_COLLECTIVE, Reason.GPU_FAULT, 1),
+        (IN_COLLECTIVE, IN_A_LOOP, Reason.GPU_FAULT, 1),
+        (IN_A_LOOP, IN_COLLECTIVE, Reason.HANG, 0),
+    ],
+    ids=["nobody stands out", "a rank beside it", "a rank elsewhere"],
+)
+def test_beside_a_driver_that_does_not_answer(
+    first: tuple[str, ...], second: tuple[str, ...], reason: Reason, slot: int
+) -> None:
+    silent = (GpuFault(gpu=0, silent=True),)
+    reports = (
+        stands(0, 33.0, evidence=seen(0, first)),
+        stands(1, 33.0, evidence=seen(1, second), gpu_faults=silent),
+    )
+    decided = plan(of(asked(), *reports))
+    failure = decided.status.last_failure
+    assert failure is not None and (decided.reason, failure.slot, failure.node) == (reason, slot, f"node{slot}")
+    assert decided.message.startswith("no rank has moved for 33 s ")
+
+
+def test_a_silent_driver_ends_nothing_where_gpu_faults_are_only_to_be_told() -> None:
+    silent = (GpuFault(gpu=0, silent=True),)
+    reports = [stands(slot, 33.0, evidence=seen(slot, IN_COLLECTIVE), gpu_faults=silent) for slot in (0, 1)]
+    assert plan(of(asked(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
+
+
+def cut_off(nodes: int, *ledger: LedgerEntry, seconds: float = 33.0, node: str = "node1", free: bool = True) -> World:
+    """Nobody reaches pod 1, and it nobody, for as long as ranks have stood still."""
+
+    def seen_by(slot: int) -> Report:
+        silent = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
+        neighbours = tuple(NeighbourSeen(incarnation=other, silent_seconds=since) for other, since in silent.items())
+        return stands(slot, 33.0, evidence=seen(slot, IN_COLLECTIVE), neighbours=neighbours)
+
+    pods = tuple(pod(slot, node=node if slot == 1 else f"node{slot}") for slot in range(nodes))
+    there = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "node2", "free")}
+    made = job(nodes=nodes)
+    known = asked(ledger=ledger).model_copy(update={"paces_of": pace_key(made.spec)})
+    of = world(replace(made, status=known), pods, {slot: seen_by(slot) for slot in range(nodes)}, nodes=there)
+    return replace(of, free_nodes={"free": there["free"]}) if free else of
+
+
+@pytest.mark.parametrize(("nodes", "named"), [(2, None), (3, 1)])
+def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> None:
+    """One that is cut off from all others goes to another node: where it is, no restart helps."""
+    of = cut_off(nodes)
+    assert looks_elsewhere(of)
+    decided = plan(of)
+    failure = decided.status.last_failure
+    assert failure is not None and (decided.reason, failure.slot) == (Reason.PODS_APART, named)
+    assert [one.node for one in decided.status.avoided] == ([] if named is None else ["node1"])
+    assert decided.status.restarts.disruption == 1 and "33 s" in decided.message, decided.message
+
+
+@pytest.mark.parametrize(
+    ("of", "moves"),
+    [
+        pytest.param({"node": "free"}, False, id="it was moved and is cut off there, too"),
+        pytest.param({"free": False}, False, id="there was no other node, and is none"),
+        pytest.param({}, True, id="there is one now"),
+    ],
+)
+def test_a_cut_that_lasts_is_the_sites(of: dict[str, Any], moves: bool) -> None:
+    """Else the pod would move for as long as that takes. However long it was: it was seen before."""
+    (first,) = plan(cut_off(3)).status.ledger
+    before = first.model_copy(update={"step": first.step + 7})  # the restart went back to a checkpoint
+    again = plan(cut_off(3, before, seconds=3600.0, **of))
+    assert again.reason is Reason.PODS_APART
+    assert ([one.node for one in again.status.avoided] == ["node1"]) == moves
+    (*_, second) = again.status.ledger
+    assert second.site != moves
+    if not moves:
+        assert plan(cut_off(3, first, second, seconds=7200.0, **of)).reason is Reason.SITE_FAULT, "restarts wait"
+
+
+def test_ranks_that_meet_again_while_a_restart_waits() -> None:
+    """Before their first step: nothing waits any more, and nobody may read that it does."""
+    (first,) = plan(cut_off(2)).status.ledger
+    waits = plan(cut_off(2, first)).status
+    assert waits.reason == Reason.SITE_FAULT and waits.pause is not None
+    starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, unmoved_seconds=1.0) for slot in (0, 1))
+    healed = plan(world(job(waits), PODS, {rank.rank: trains(rank.rank, ranks=(rank,)) for rank in starts}))
+    assert (healed.reason, healed.status.pause, healed.status.attempt) == (Reason.RESTORING, None, 1)
+
+
+def test_evidence_of_an_earlier_standstill_does_not_count() -> None:
+    old = (stands(0, 33.0, evidence=seen(0, IN_COLLECTIVE, 1)), stands(1, 33.0, evidence=seen(1, IN_A_LOOP, 1)))
+    found = asked().model_copy(update={"evidence_number": 2})
+    assert plan(of(found, *old)).reason is Reason.STALLED
+
+
+def test_who_moves_again_is_left_alone() -> None:
+    decided = plan(of(asked(), stands(0, 0.2), stands(1, 0.2)))
+    assert decided.reason is Reason.TRAINING
+    assert numbers(decided) == {0}
+    assert decided.status.evidence_number == 2, "what was kept belongs to no failure that comes"
+    assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "False"
+
+
+def test_a_late_report_is_no_rank_that_moves() -> None:
+    """Else each blip would tell people that it is over, and ask all ranks for their stacks again."""
+    begun = of(asked(reason="Stalled", message="stands"), stands(0, 33.0), stands(1, 33.0))
+    decided = plan(silent(begun, 1, 7.0))
+    assert (decided.reason, decided.message, decided.status.evidence_number) == (Reason.STALLED, "stands", 1)
+    moves = of(asked(reason="Stalled"), stands(0, 0.2), stands(1, 33.0))
+    assert plan(silent(moves, 1, 7.0)).reason is Reason.TRAINING
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"watchdog": False}, "the watchdog is off"),
+        ({"mode": "Notify"}, "the watchdog's mode for hangs is Notify"),
+        ({"modes": {"hang": "Notify"}}, "the watchdog's mode for hangs is Notify"),
+    ],
+)
+def test_it_is_said_and_not_acted_on(fields: dict[str, Any], words: str) -> None:
+    reports = (
+        stands(0, 900.0, evidence=seen(0, IN_COLLECTIVE)),
+        stands(1, 900.0, evidence=seen(1, IN_A_LOOP)),
+    )
+    decided = plan(of(asked(), *reports, **fields))
+    assert (decided.reason, decided.status.state, decided.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
+    assert words in decided.message
+    assert "rank 1" in decided.message
+    (told,) = (c for c in decided.status.conditions if c.type == "Stalled" and c.status == "True")
+    assert (told.message, told.rank, told.slot, told.node) == (decided.message, 1, 1, "node1")
+
+
+def test_a_restart_for_another_reason_ends_the_standstill() -> None:
+    """Ranks that start stand still nowhere, and nobody asks for their stacks."""
+    reports = (
+        stands(0, 900.0, evidence=seen(0, IN_COLLECTIVE)),
+        stands(1, 900.0, evidence=seen(1, IN_A_LOOP)),
+    )
+    still = of(plan(of(asked(), *reports, mode="Notify")).status, *reports, mode="Notify")
+    asked_for = plan(replace(still, job=replace(still.job, restart_asked="now")))
+    assert (asked_for.reason, asked_for.status.attempt) == (Reason.RESTART_ASKED, 2)
+    assert numbers(asked_for) == {0}
+    assert {c.type: c.status for c in asked_for.status.conditions}["Stalled"] == "False"
+
+
+@pytest.mark.parametrize("phase", ["step", "eval", "data"])
+def test_a_script_may_evaluate_or_save_for_ten_minutes_without_a_word(phase: str) -> None:
+    """Also in a phase that it names: all ranks may wait for one that writes to storage which is away for a minute."""
+
+    def script(seconds: float, **watchdog: Any) -> Plan:
+        seen = of(learned(), stands(0, seconds, phase), stands(1, seconds, phase), **watchdog)
+        spec = seen.job.spec.model_copy(update={"training": None})
+        known = seen.job.status.model_copy(update={"paces_of": pace_key(spec)})
+        return plan(replace(seen, job=replace(seen.job, spec=spec, status=known)))
+
+    assert script(599.0).reason is Reason.TRAINING
+    assert script(601.0).reason is Reason.STALLED
+    assert script(61.0, deadlines={phase: 60}).reason is Reason.STALLED
+
+
+def test_a_given_deadline_counts_before_a_learned_one() -> None:
+    assert plan(of(learned(), stands(0, 11.0), stands(1, 11.0), deadlines={"step": 10})).reason is Reason.STALLED
+
+
+def test_before_anything_is_learned_the_limit_is_ten_minutes() -> None:
+    assert plan(of(status(), stands(0, 599.0), stands(1, 599.0))).reason is Reason.TRAINING
+    assert plan(of(status(), stands(0, 601.0), stands(1, 601.0))).reason is Reason.STALLED
+
+
+def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> None:
+    def told(count: int, p99: float) -> tuple[Report, ...]:
+        times = (PhaseTime(phase=Phase.STEP, count=count, p99_seconds=p99),)
+        return tuple(trains(slot, phase_times=times) for slot in (0, 1))
+
+    def paces(found: JobStatus, count: int, p99: float) -> dict[str, int]:
+        return {pace.phase: pace.p99_milliseconds for pace in plan(of(found, *told(count, p99))).status.paces}
+
+    assert paces(status(), 19, 3.0) == {}, "what two slots saw at once was seen once"
+    assert paces(status(), 20, 3.0) == {"step": 3000}
+    assert paces(status(), 20, 0.0) == {"step": 0}, "a quick phase has a pace, too"
+    assert paces(learned(), 20, 1.0)["step"] == 2000, "a limit only grows"
+    assert paces(learned(), 20, 2.1)["step"] == 2000, "and not by every little"
+    assert paces(learned(), 20, 3.0)["step"] == 3000
+    assert paces(status(paces=PACE, paces_of="another"), 20, 1.0) == {"step": 1000}

@@ -1,0 +1,89 @@
+"""A pod that went beyond a limit of its own is known to be asked to end before anybody says why."""
+
+from dataclasses import replace
+from datetime import timedelta
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import LedgerEntry
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
+from ciuic_operator import planner
+from ciuic_operator.core.model import Plan, Pod
+from tests.support.builders import NOW, JobStatus, State, ended, job, pod, quiet, status, trains, world
+
+FULL = 'Usage of EmptyDir volume "scratch" exceeds the limit "20Mi". '
+
+
+class Filling:
+    """Slot 1 writes more than it may in each of its lives."""
+
+    def __init__(self) -> None:
+        self.status, self.seconds, self.life = status(), 0.0, 1
+
+    def at(self, *pods: Pod, reports: dict[int, Report], after: float = 1.0) -> Plan:
+        self.seconds += after
+        of = world(job(self.status), pods, reports)
+        plan = planner.plan(replace(of, now=NOW + timedelta(seconds=self.seconds)))
+        self.status = JobStatus.model_validate(plan.status.to_json())
+        return plan
+
+    def fills_its_disk(self, why: str = FULL) -> tuple[Plan, Plan]:
+        """What is decided when its agent is asked to end, and when the kubelet has said why."""
+        number = self.status.attempt
+        now = pod(1, self.life)
+        stopped = {
+            0: ended(0, STOPPED_EXIT_CODE, number, uploads_done=True),
+            1: ended(1, STOPPED_EXIT_CODE, number, uploads_done=True, ending=True),
+        }
+        first = self.at(pod(0), now, reports=stopped, after=5.0)
+        dead = replace(now, phase="Failed", status_reason="Evicted", status_message=why)
+        second = self.at(pod(0), dead, pod(1, self.life + 1), reports={0: quiet(0, number + 1)})
+        self.life += 1
+        if self.status.state is not State.FAILED:
+            self.status = self.status.model_copy(update={"released": True, "state": State.RUNNING})
+            self.at(pod(0), pod(1, self.life), reports={0: trains(0, number + 1), 1: trains(1, number + 1)})
+        return first, second
+
+
+def test_it_counts_once_it_is_known() -> None:
+    job = Filling()
+    first, second = job.fills_its_disk()
+    assert first.reason is Reason.POD_DELETED and first.status.restarts.disruption == 1
+    assert second.reason is Reason.STORAGE_EXCEEDED and "raise the sizeLimit of volume scratch" in second.message
+    counts = second.status.restarts
+    assert (counts.total, counts.disruption, counts.software) == (1, 0, 1)
+    assert second.status.budget is not None and second.status.budget.used == 1
+    assert second.status.last_failure is not None and second.status.last_failure.reason == "StorageExceeded"
+
+
+def test_it_does_not_go_on_for_ever() -> None:
+    job = Filling()
+    for _ in range(3):
+        assert job.status.state is not State.FAILED
+        job.fills_its_disk()
+    assert (job.status.state, job.status.reason) == (State.FAILED, "CrashLoop")
+    assert "scratch" in job.status.message
+
+
+def test_other_evictions_stay_free() -> None:
+    first, second = Filling().fills_its_disk(why="The node was low on resource: memory.")
+    assert first.reason is Reason.POD_DELETED and second.status.restarts.disruption == 1
+
+
+def test_an_older_life_explains_nothing() -> None:
+    """What is left of it says nothing of the next one, which somebody deletes."""
+    job = Filling()
+    job.fills_its_disk()
+    job.status = job.status.model_copy(update={"ledger": ()})  # which keeps the newest
+    old = pod(1, 1, phase="Failed", status_reason="Evicted", status_message=FULL)
+    plan = job.at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
+    assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
+    plan = job.at(pod(0), old, pod(1, 3), reports={0: quiet(0, 3)})
+    assert job.status.restarts.software == 1 and plan.reason is not Reason.STORAGE_EXCEEDED
+
+
+def test_ranks_that_failed_in_the_same_pod_before_change_nothing() -> None:
+    job = Filling()
+    crashed = LedgerEntry(at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counted=True, step=9, slot=1)
+    job.status = job.status.model_copy(update={"ledger": (crashed,)})
+    _, second = job.fills_its_disk()
+    assert second.reason is Reason.STORAGE_EXCEEDED

@@ -1,0 +1,289 @@
+"""A node on which ranks failed twice in a row is left, when there is another; told as stories from look to look."""
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from ciuic_api.names import SPARE
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import AvoidedNode, ExclusionReason
+from ciuic_api.wire.messages import GpuFault
+from ciuic_operator import planner
+from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, World
+from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.planner.placement.node_exclusion import AVOIDED_SECONDS, FITS_NOWHERE_SECONDS, leaves_node
+from ciuic_trainer.agent.ranks.exit_cause import classify_error
+from tests.support.builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    JobStatus,
+    RestoreFailure,
+    State,
+    checkpoint,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    status,
+    trains,
+    world,
+)
+
+HOUR = 3600
+
+
+def node(name: str, *likeness: str) -> Node:
+    return Node(name=name, ready=True, unreachable=False, likeness=likeness)
+
+
+@dataclass
+class Job:
+    """Slot 0 on node0, slot 1 on node1, both GPU nodes, and those that are free."""
+
+    free: tuple[Node, ...] = (node("spare", "gpu"),)
+    status: JobStatus = field(default_factory=lambda: status(State.RUNNING))
+    pods: tuple[Pod, ...] = (pod(0), pod(1))
+    avoid_nodes: tuple[str, ...] = ()
+
+    def at(self, seconds: float, *reports: Any) -> Plan:
+        of = replace(job(self.status), avoid_nodes=self.avoid_nodes)
+        seen = world(
+            of,
+            self.pods,
+            dict(enumerate(reports)),
+            nodes={name: node(name, "gpu") for name in ("node0", "node1")},
+            free_nodes={one.name: one for one in self.free},
+        )
+        plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
+        self.status = JobStatus.model_validate(plan.status.to_json())
+        return plan
+
+    def fails(self, seconds: float, slot: int = 1, step: int = 17, exit_code: int = -9, cause: str = "") -> Plan:
+        """A rank of the slot is killed, and everybody has run again a moment later unless a pod is to go."""
+        number = self.status.attempt
+        why = AgentFailure(
+            reason="RankExited",
+            message="",
+            rank=slot,
+            fingerprint=cause or f"{step}",
+            at_seconds_ago=0.1,
+            kind=classify_error(cause),
+        )
+        dead = ended(slot, exit_code, number, step, failure=why)
+        reports = [dead if one == slot else trains(one, number, step) for one in (0, 1)]
+        return self.at(seconds, *reports)
+
+    def can_not_restore(self, step: int, *slots: int) -> Plan:
+        """Slot 1, or `slots`, find checkpoint `step` damaged; who does not has begun to train from it."""
+        number = self.status.attempt
+        failed = RestoreFailure(checkpoint=checkpoint(step), why="rank-00001 fails its checksum")
+        reports = [trains(one, number, step) for one in (0, 1)]
+        for slot in slots or (1,):
+            reports[slot] = quiet(slot, number, restore_failed=failed)
+        self.goes_on(0)
+        return self.at(100 - step, *reports)
+
+    def quarantined(self) -> list[int]:
+        return [bad.step for bad in self.status.quarantined]
+
+    def goes_on(self, seconds: float) -> None:
+        self.status = self.status.model_copy(update={"released": True, "state": State.RUNNING})
+
+    def fails_twice(self, *slots: int, between: float = 60.0, **how: Any) -> Plan:
+        *before, last = slots
+        for step, slot in enumerate(before, 17):
+            self.fails(0, slot, step=step, **how)
+            self.goes_on(1)
+        return self.fails(between, last, step=17 + len(before), **how)
+
+    def avoided(self) -> dict[str, bool]:
+        return {one.node: one.required for one in self.status.avoided}
+
+
+def deleted(plan: Plan) -> list[str]:
+    return [action.name for action in plan.actions if isinstance(action, DeletePod)]
+
+
+def test_twice_on_one_node_and_its_pod_goes_elsewhere() -> None:
+    one = Job()
+    assert not one.fails(0).message.endswith("another node") and one.avoided() == {}
+    one.goes_on(1)
+    plan = one.fails(60, step=18)
+    assert plan.message.endswith("after step 18; node node1 had the failure before it too: its pods go to another node")
+    assert one.status.last_failure is not None and one.status.last_failure.message == plan.message
+    assert one.avoided() == {"node1": True} and one.status.attempt == 3
+    assert deleted(one.at(61, quiet(0, 3), quiet(1, 3))) == ["tiny-1-1"], "the pod of the other node stays"
+    one.pods = (pod(0),)
+    plan = one.at(62, quiet(0, 3))
+    assert [action.slot for action in plan.actions if isinstance(action, CreatePod)] == [1]
+
+
+def test_what_every_node_finds_damaged_is_no_fault_of_one() -> None:
+    one = Job()
+    one.can_not_restore(30, 0, 1)
+    one.can_not_restore(20, 0, 1)
+    assert (one.quarantined(), one.avoided()) == ([30, 20], {})
+
+
+def test_a_node_that_garbles_what_it_reads_condemns_no_checkpoint() -> None:
+    """One that can not be restored may be damaged, whatever failed on its node before."""
+    one = Job()
+    one.fails(0, step=35)
+    one.can_not_restore(30)
+    assert (one.quarantined(), one.avoided()) == ([30], {})
+    plan = one.can_not_restore(20)
+    assert (one.quarantined(), one.avoided()) == ([], {"node1": True})
+    assert plan.message.endswith(
+        "node1 could not restore the one before it either: both are tried again on another node"
+    )
+
+
+def test_what_fails_on_a_second_node_is_damaged() -> None:
+    """It is not tried a third time, and that node is sound."""
+    one = Job(free=(node("spare", "gpu"), node("another", "gpu")))
+    for step in (30, 20):
+        one.can_not_restore(step)
+    one.pods = (pod(0), pod(1, 2, node="spare"))
+    for step in (30, 20):
+        one.can_not_restore(step)
+    assert (one.quarantined(), one.avoided()) == ([30, 20], {"node1": True})
+
+
+def test_checkpoints_stay_condemned_where_no_other_node_is_free() -> None:
+    one = Job(free=())
+    for step in (30, 20):
+        one.can_not_restore(step)
+    assert (one.quarantined(), one.avoided()) == ([30, 20], {})
+
+
+@pytest.mark.parametrize(
+    ("why", "one", "slots", "between"),
+    [
+        ("on two nodes it is the job", Job(), (1, 0), 60),
+        ("nor when the other one failed in between", Job(), (1, 0, 1), 60),
+        ("long ago is forgotten", Job(), (1, 1), HOUR + 1),
+        ("no other node is free", Job(free=()), (1, 1), 60),
+        ("no other node is like it", Job(free=(node("control-plane"),)), (1, 1), 60),
+        ("the free one is to be avoided", Job(avoid_nodes=("spare",)), (1, 1), 60),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_the_pod_stays(why: str, one: Job, slots: tuple[int, ...], between: float) -> None:
+    one.fails_twice(*slots, between=between)
+    assert one.avoided() == {}, why
+
+
+def test_a_rank_that_was_asked_to_stop_says_nothing_of_its_node() -> None:
+    one = Job()
+    one.fails_twice(1, 1, exit_code=75)
+    assert one.avoided() == {}
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB. Process 7 has 79.00 GiB memory in use.",
+        "RuntimeError: CUDA error: out of memory",
+    ],
+)
+def test_out_of_memory_text_never_excludes_a_node(cause: str) -> None:
+    one = Job()
+    one.fails_twice(1, 1, exit_code=1, cause=cause)
+    assert one.avoided() == {}
+
+
+def test_what_fits_nowhere_else_comes_back() -> None:
+    """What is free can be too small, or be taken by somebody else. The scheduler is given a moment."""
+    one = Job()
+    one.fails_twice(1, 1)
+    made = NOW + timedelta(seconds=62)
+    waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made)
+    one.pods = (pod(0), waiting)
+    early = one.at(62 + FITS_NOWHERE_SECONDS - 1, quiet(0, 3))
+    assert early.reason == "Unschedulable" and one.avoided() == {"node1": True}
+    plan = one.at(62 + FITS_NOWHERE_SECONDS, quiet(0, 3))
+    assert plan.message == "no other node takes pod tiny-1-2: node1 is used again, in spite of the failures there"
+    assert one.avoided() == {"node1": False} and plan.urgent
+    assert deleted(one.at(74, quiet(0, 3))) == ["tiny-1-2"]
+    one.pods = (pod(0), pod(1, 3))
+    assert deleted(one.at(76, quiet(0, 3), quiet(1, 3))) == [], "it may be where it was"
+    one.goes_on(77)
+    one.fails(90, step=19)
+    one.goes_on(91)
+    one.fails(95, step=20)
+    assert one.avoided() == {"node1": False}, "it is not tried again before the day is over"
+
+
+def test_pods_that_keep_off_nodes_by_order_wait() -> None:
+    one = Job(status=status(State.PENDING, released=False), avoid_nodes=("node1",))
+    one.pods = (pod(0), pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW))
+    assert one.at(HOUR, quiet(0, 1)).reason == "Unschedulable"
+
+
+def test_a_node_is_like_any_other_after_a_day() -> None:
+    one = Job()
+    one.fails_twice(1, 1)
+    one.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
+    one.goes_on(61)
+    one.at(60 + AVOIDED_SECONDS - 1, trains(0, 3), trains(1, 3))
+    assert one.avoided() == {"node1": True}
+    plan = one.at(60 + AVOIDED_SECONDS + 1, trains(0, 3), trains(1, 3))
+    assert one.avoided() == {} and plan.actions == ()
+
+
+@pytest.mark.parametrize(
+    ("here", "other", "leaves"),
+    [
+        (("broken:NoSchedule", "gpu"), ("gpu",), True),
+        (("team:NoSchedule", "gpu"), ("team:NoSchedule", "gpu"), True),
+        (("gpu",), ("team:NoSchedule", "gpu"), False),
+        (("broken:NoSchedule", "gpu"), ("broken:NoSchedule",), False),
+        (("gpu",), ("gpu", "rdma"), False),
+    ],
+)
+def test_another_node_has_the_same_devices_and_no_other_taints(
+    here: tuple[str, ...], other: tuple[str, ...], leaves: bool
+) -> None:
+    """Who sees that a GPU is broken taints its node."""
+    of = world(job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)})
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
+    assert leaves_node(of, of.job.status, broken).excluded == leaves
+
+
+def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_failures_is_not() -> None:
+    def seen(*free: str) -> tuple[World, JobStatus]:
+        avoided = tuple(
+            AvoidedNode(node=name, why="", until="2099-01-01T00:00:00Z", reason=reason)
+            for name, reason in (("bad", ExclusionReason.REPEATED_FAILURES), ("back", ExclusionReason.POD_LOST))
+        )
+        of = world(
+            job(status(State.RUNNING, avoided=avoided)),
+            (pod(0), pod(1)),
+            nodes={"node1": node("node1")},
+            free_nodes={name: node(name) for name in free},
+        )
+        return of, of.job.status
+
+    lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
+    after = leaves_node(*seen("bad", "back"), lost).status
+    assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": False, "node1": True}
+    after = leaves_node(*seen("bad"), lost).status
+    assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": True, "node1": False}, (
+        "it may be back sooner than a bad one is well; one with other pods may have room meanwhile"
+    )
+
+
+@pytest.mark.parametrize(("faults", "leaves"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
+def test_the_node_of_a_spare_is_free_if_the_spare_is_well(faults: tuple[GpuFault, ...], leaves: bool) -> None:
+    spare = pod(SPARE, 3, name="tiny-spare-3", node="warm")
+    nodes = {name: node(name, "gpu") for name in ("node0", "node1", "warm")}
+    of = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)
+    said = replace(of.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
+    of = replace(of, agents={**of.agents, spare.uid: said})
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
+    assert leaves_node(of, of.job.status, broken).excluded is leaves

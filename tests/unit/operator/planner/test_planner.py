@@ -1,0 +1,173 @@
+"""The planner, one row per situation. A row says the situation, the reason that must be given, and what must follow."""
+
+import sys
+from itertools import chain
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.wire.lineage import on_lineage
+from ciuic_api.wire.phases import Phase
+from ciuic_operator import planner
+from ciuic_operator.core.model import World
+from ciuic_operator.planner.checkpoints.selection import tier
+from tests.support.builders import (
+    PODS,
+    Attempt,
+    CheckpointRef,
+    RankState,
+    State,
+    checkpoint,
+    committed,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    restarting,
+    run_state,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases import completion, divergence, recovery, running, spares, startup, user_requests
+from tests.unit.operator.planner_cases.fixtures import FIRST, HEALTHY, Row
+
+ROWS = (
+    *startup.ROWS,
+    *running.ROWS,
+    *recovery.ROWS,
+    *spares.ROWS,
+    *completion.ROWS,
+    *user_requests.ROWS,
+    *divergence.ROWS,
+)
+
+
+def wrong(row: Row) -> str | None:
+    """What is wrong with the plan for this row, if anything."""
+    try:
+        plan = planner.plan(row.world)
+    except (StopIteration, KeyError) as error:
+        return f"no plan: {error!r}"
+    if plan.reason is not row.reason:
+        return f"{plan.reason}: {plan.message}"
+    return None if row.check(plan) else f"check failed: {plan.message} {plan.actions} {plan.status.state}"
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
+def test_row(row: Row) -> None:
+    assert wrong(row) is None
+
+
+@pytest.mark.parametrize("rule", list(dict.fromkeys(chain(*planner.RULES.values()))), ids=lambda rule: rule.__name__)
+def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    for phase, rules in planner.RULES.items():
+        monkeypatch.setitem(planner.RULES, phase, tuple(other for other in rules if other is not rule))
+    assert any(wrong(row) for row in ROWS)
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
+def test_plan_never_forgets(row: Row) -> None:
+    """Numbers only grow, and what was committed is never forgotten."""
+    before, after = row.world.job.status, planner.plan(row.world).status
+    assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation
+    assert before.last_committed is None or after.last_committed is not None
+
+
+def test_same_world_same_plan() -> None:
+    assert planner.plan(HEALTHY) == planner.plan(HEALTHY)
+
+
+def work(world: World) -> int:
+    """Instructions of Python that a decision takes: they grow as its time does, and are the same on every machine."""
+    count = 0
+
+    def trace(frame: FrameType, event: str, _: Any) -> Any:
+        nonlocal count
+        frame.f_trace_opcodes = True
+        count += event == "opcode"
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        planner.plan(world)
+    finally:
+        sys.settrace(before)
+    return count
+
+
+def many(situation: str, nodes: int) -> World:
+    pods, reports, now = [*map(pod, range(nodes))], {slot: trains(slot) for slot in range(nodes)}, status()
+    match situation:
+        case "created":
+            now, pods = FIRST, []
+        case "released":
+            now = restarting(last_committed=committed(10))
+            reports = {slot: quiet(slot, 2, held=(checkpoint(17),)) for slot in range(nodes)}
+        case "a rank dies":
+            reports[1] = ended(1, -9)
+        case "half are lost":
+            pods = pods[::2]
+    here = {one.slot: reports[one.slot] for one in pods}
+    return world(job(now, nodes=nodes), tuple(pods), here)
+
+
+@pytest.mark.parametrize("situation", ["created", "released", "train", "a rank dies", "half are lost"])
+def test_four_times_the_pods_are_four_times_the_work_at_most(situation: str) -> None:
+    """A job may have 4096. Whoever looks at all of them for each makes seconds of milliseconds, for all jobs."""
+    assert work(many(situation, 256)) <= 4 * work(many(situation, 64))
+
+
+def test_ready_ranks_of_one_step_are_the_highest_step() -> None:
+    ranks = (RankState(rank=1, phase=Phase.STEP, step=16),)
+    plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: trains(1, ranks=ranks)}))
+    assert plan.status.highest_step == 16
+
+
+def test_an_older_report_of_a_peer_hides_no_step() -> None:
+    """Ranks are one step apart at most: a rank that died after step 20 had peers that completed 19."""
+    plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: ended(1, -9, step=20)}))
+    assert plan.status.highest_step == 19
+
+
+def test_after_a_restart_of_the_operator_nobody_is_called_not_ready() -> None:
+    ready = next(c for c in planner.plan(HEALTHY).status.conditions if c.type == "PodsReady")
+    before = status(conditions=(ready,))
+    deaf = world(job(before), PODS, {}, hub_started_seconds_ago=2.0)
+    assert ready in planner.plan(deaf).status.conditions
+    later = replace(deaf, hub_started_seconds_ago=60.0)
+    assert ready not in planner.plan(later).status.conditions
+
+
+def test_attempts_that_came_to_nothing_do_not_bury_the_checkpoint() -> None:
+    """More of them than a status keeps links: each restores the same checkpoint, and loses a pod before it commits."""
+    now = restarting(last_committed=committed(20))
+    for number in range(2, 40):
+        run = run_state(number, manifests=(checkpoint(20),), attempts=(Attempt(attempt=1),))
+        released = planner.plan(world(job(now), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
+        assert (released.reason, released.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
+        told = released.directives["pod-0-0"].lineage
+        assert on_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "the agents know that it counts"
+        lost = planner.plan(world(job(released.status), (pod(0),), {0: trains(0, number, 21)}))
+        assert lost.reason is Reason.POD_DELETED
+        now = lost.status
+
+
+def test_a_new_job_does_not_begin_a_run_anew_whose_checkpoints_are_gone() -> None:
+    """Records of attempts are all that the store has still: they are written with the first checkpoint."""
+    run = {"attempts": (Attempt(attempt=3),), "owner": None}
+    numbered = planner.plan(world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})).status
+    assert (numbered.attempt, numbered.released) == (4, False)
+    plan = planner.plan(world(job(numbered), PODS, {0: quiet(0, 4, run=run_state(4, **run)), 1: quiet(1, 4)}))
+    assert (plan.reason, plan.status.state) == (Reason.CHECKPOINTS_LOST, State.FAILED)
+
+
+def test_a_neighbour_that_a_new_operator_has_not_heard_may_have_a_copy() -> None:
+    """The slot would else look for it in S3 alone, and give up a checkpoint that was never there."""
+    reports = {0: quiet(0, 2, held=(checkpoint(17),)), 1: quiet(1, 2)}
+    assert [tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
+    assert tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"

@@ -1,0 +1,42 @@
+"""A new operator has heard nobody yet: what was so before it is not over for that."""
+
+from typing import Any
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import Pause
+from ciuic_api.wire.messages import Report, UploadState
+from ciuic_operator import planner
+from ciuic_operator.core.model import World
+from tests.support.builders import PODS, JobStatus, State, committed, ended, job, replace, status, trains, world
+
+
+def new_operator(of: World, seconds: float = 2.0) -> World:
+    return replace(of, agents={}, hub_started_seconds_ago=seconds)
+
+
+def conditions(now: JobStatus) -> set[str]:
+    return {one.type for one in now.conditions if one.status == "True"}
+
+
+def test_a_restart_goes_on_waiting_for_the_site() -> None:
+    pause = Pause(until="2026-11-30T12:07:00Z", why="9 of 20 jobs have failed of late", free=True)
+    waits = status(State.RESTARTING, reason="SiteFault", message="9 of 20 jobs", pause=pause)
+    of = world(job(waits), PODS, {slot: ended(slot, 1) for slot in (0, 1)})
+    plan = planner.plan(new_operator(of))
+    assert (plan.reason, plan.status.pause) == (Reason.SITE_FAULT, pause)
+    assert planner.plan(new_operator(of, 16.0)).status.pause is None, (
+        "who is silent for so long is not to be waited for"
+    )
+
+
+def test_warnings_hold_until_somebody_says_otherwise() -> None:
+    def told(**fields: Any) -> dict[int, Report]:
+        return {slot: trains(slot, **fields) for slot in (0, 1)}
+
+    ill = told(upload=UploadState(pending=1, failing_seconds=3600.0), shortages=("has 1 MiB of memory left",))
+    before = planner.plan(world(job(status(last_committed=committed(10))), PODS, ill)).status
+    assert conditions(before) >= {"CheckpointStale", "ResourcesShort"}
+    after = planner.plan(new_operator(world(job(before), PODS))).status
+    assert conditions(after) == conditions(before)
+    well = planner.plan(replace(world(job(after), PODS, told()), hub_started_seconds_ago=4.0)).status
+    assert not conditions(well) & {"CheckpointStale", "ResourcesShort"}

@@ -1,0 +1,116 @@
+"""A job that was changed, mostly while it was suspended: what was learned and counted before says nothing of it any more."""
+
+from typing import Any
+
+import pytest
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import Budget, RollbackWanted, SkippedSamples
+from ciuic_api.wire.lineage import Skip
+from ciuic_api.wire.messages import Rollback, UploadState
+from ciuic_operator import planner
+from ciuic_operator.core.model import DeletePod
+from ciuic_operator.core.phase_timeouts import pace_key
+from ciuic_operator.pods.builder import pod_template_hash
+from tests.support.builders import (
+    PODS,
+    JobStatus,
+    State,
+    ended,
+    job,
+    quiet,
+    replace,
+    restarting,
+    spec,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import ledger
+
+
+def test_other_pods_have_another_pace() -> None:
+    slower = spec(podTemplate={"spec": {"nodeSelector": {"gpu": "t4"}}})
+    assert pace_key(slower) != pace_key(spec())
+
+
+@pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.CRASH_LOOP), ("11:59", Reason.RANK_KILLED)])
+def test_what_was_corrected_has_its_own_chances(started_at: str, reason: Reason) -> None:
+    """Two failures before the job was suspended, and one after."""
+    before = ledger(17, 17, fingerprint="signal 9")
+    now = status(attempt=3, started_at=f"2026-11-30T{started_at}:00Z", ledger=before)
+    killed = {0: trains(0, 3, 17), 1: ended(1, -9, 3, 17)}
+    found = planner.plan(world(job(now), PODS, killed))
+    fingerprint = found.status.ledger[-1].fingerprint
+    again = now.model_copy(update={"ledger": ledger(17, 17, fingerprint=fingerprint)})
+    assert planner.plan(world(job(again), PODS, killed)).reason is reason
+
+
+@pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.DIVERGED), ("11:59", Reason.ROLLED_BACK)])
+def test_so_has_a_job_that_went_back(started_at: str, reason: Reason) -> None:
+    """It went back twice, and then its learning rate was lowered."""
+    before = ledger(17, 17, reason="RolledBack")
+    now = status(attempt=3, started_at=f"2026-11-30T{started_at}:00Z", ledger=before)
+    asks = trains(0, 3, 17, rollback=Rollback(to_step=10, why="losses went bad"))
+    assert planner.plan(world(job(now), PODS, {0: asks, 1: trains(1, 3, 17)})).reason is reason
+
+
+def test_a_job_that_is_suspended_as_it_is_to_go_back_does_so_when_it_is_resumed() -> None:
+    skip = Skip(first=160, end=272)
+    asks = trains(0, 1, 17, rollback=Rollback(to_step=10, why="losses went bad", skip=skip))
+    plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: asks, 1: trains(1, 1, 17)}))
+    back = RollbackWanted(to_step=10, skip=SkippedSamples(first=160, end=272))
+    assert plan.status.state is State.SUSPENDING and plan.status.rollback == back
+    resumed = planner.plan(world(job(plan.status.model_copy(update={"state": State.SUSPENDED})), ()))
+    assert resumed.reason is Reason.RESUMED and resumed.status.rollback == back
+
+
+def test_a_resumed_job_has_all_its_restarts() -> None:
+    spent = status(State.SUSPENDED, budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))
+    assert planner.plan(world(job(spent), ())).status.budget is None
+
+
+@pytest.mark.parametrize(
+    ("failing_seconds", "goes_on", "go"),
+    [(0.0, False, False), (299.0, False, False), (301.0, False, True), (301.0, True, False)],
+)
+def test_a_large_last_checkpoint_has_its_time(failing_seconds: float, goes_on: bool, go: bool) -> None:
+    """Hundreds of GB are on their way: the pods stay, unless S3 takes nothing."""
+    upload = UploadState(pending=1, failing_seconds=failing_seconds, goes_on=goes_on)
+    held = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
+    stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
+    plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, held))
+    assert any(isinstance(action, DeletePod) for action in plan.actions) is go
+    of = world(job(stops, runPolicy={"suspend": True}), PODS, held)
+    unheard = planner.plan(replace(of, agents={}, hub_started_seconds_ago=1.0))
+    assert not any(isinstance(action, DeletePod) for action in unheard.actions), "a new operator does not know yet"
+
+
+@pytest.mark.parametrize(("highest_step", "reason"), [(0, Reason.STARTUP_DEADLINE), (90, Reason.UNSCHEDULABLE)])
+def test_a_resumed_job_may_wait_for_its_place(highest_step: int, reason: Reason) -> None:
+    waits: dict[str, Any] = {"node": None, "phase": "Pending", "unschedulable": "0/9 nodes are available"}
+    pods = tuple(replace(pod, **waits) for pod in PODS)
+    resumed = JobStatus(
+        state=State.PENDING, reason="Resumed", attempt=7, highest_step=highest_step, started_at="2026-11-30T11:00:00Z"
+    )
+    of = job(resumed, runPolicy={"startupDeadlineSeconds": 60})
+    assert planner.plan(world(of, pods, {})).reason is reason
+
+
+def ignored(of: Any) -> str:
+    """What the condition says; empty while there is none."""
+    conditions = planner.plan(world(of, PODS, {slot: trains(slot) for slot in (0, 1)})).status.conditions
+    return next((one.message for one in conditions if one.type == "SpecIgnored" and one.status == "True"), "")
+
+
+def test_what_a_running_job_does_not_follow_is_said() -> None:
+    made = job(status())
+    as_made = status(pod_template_hash=pod_template_hash(made))
+    assert ignored(replace(made, status=as_made)) == ""
+    mistaken = replace(made, status=as_made, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
+    assert ignored(mistaken) == "avoid-nodes: no blanks"
+    changed = job(as_made, podTemplate={"spec": {"priorityClassName": "high"}})
+    assert ignored(changed).startswith("podTemplate was changed while the job runs")
+    resumed = restarting(pod_template_hash=None)
+    plan = planner.plan(world(job(resumed), PODS, {slot: quiet(slot, 2) for slot in (0, 1)}))
+    assert all(one.type != "SpecIgnored" for one in plan.status.conditions)

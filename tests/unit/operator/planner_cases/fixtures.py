@@ -1,0 +1,301 @@
+"""Words for the rows of the planner's table: how a situation is made, and what must follow."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace as changed
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import Failure, LedgerEntry, Quarantined, RestartCounts
+from ciuic_api.wire.messages import FailureKind, LogSeen, NeighbourSeen, Report, Tier
+from ciuic_api.wire.phases import Phase
+from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
+from ciuic_operator.diagnosis.log_rules import followed
+from tests.support.builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    AgentState,
+    CheckpointRef,
+    JobStatus,
+    LineageLink,
+    Preflight,
+    PreflightProblem,
+    RankState,
+    RestoreFailure,
+    State,
+    checkpoint,
+    committed,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    report,
+    restarting,
+    run_state,
+    spec,
+    status,
+    trains,
+    world,
+)
+
+Check = Callable[[Plan], bool]
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    world: World
+    reason: Reason
+    check: Check = lambda plan: True
+
+
+def unmoved(slot: int) -> RankState:
+    return RankState(rank=slot, phase=Phase.STEP, step=17, unmoved_seconds=700.0)
+
+
+def never_out(slot: int, seconds: float = 700.0) -> Report:
+    """Of a rank that has made its last step and does not end."""
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, unmoved_seconds=seconds),))
+
+
+def stopped(slot: int, seconds_ago: float) -> Report:
+    """Of a rank that ended because it was asked to."""
+    rank = RankState(rank=slot, phase=Phase.EXIT, step=17, exit_code=75, unmoved_seconds=seconds_ago)
+    return report(slot, 1, AgentState.EXITED, ranks=(rank,))
+
+
+def silent(of: World, slot: int, seconds: float) -> World:
+    """The agent of this slot was last heard so many seconds ago."""
+    uid = of.current[slot].uid
+    gone = replace(of.agents[uid], connected=False, heard_seconds_ago=seconds)
+    return replace(of, agents={**of.agents, uid: gone})
+
+
+def drained(of: World, slot: int) -> World:
+    """The slot's pod is deleted, and its agent still heard."""
+    return replace(of, pods=tuple(replace(one, deleting=one.deleting or one.slot == slot) for one in of.pods))
+
+
+def nobody_hears(of: World, slot: int) -> World:
+    """Neither the operator nor the slot beside it, for a minute."""
+    uid = of.current[1 - slot].uid
+    missed = NeighbourSeen(incarnation=of.current[slot].incarnation, silent_seconds=60.0)
+    beside = replace(of.agents[uid], report=changed(of.agents[uid].report, neighbours=(missed,)))
+    return replace(silent(of, slot, 60.0), agents={**silent(of, slot, 60.0).agents, uid: beside})
+
+
+def heard_ago(of: World, slot: int, seconds: float) -> World:
+    uid = of.current[slot].uid
+    return replace(of, agents={**of.agents, uid: replace(of.agents[uid], heard_seconds_ago=seconds)})
+
+
+def asked_for(of: World, when: str) -> World:
+    return replace(of, job=replace(of.job, restart_asked=when))
+
+
+def avoiding(of: World, *nodes: str) -> World:
+    return replace(of, job=replace(of.job, avoid_nodes=nodes))
+
+
+JUST_NOW: Any = {"watched_seconds": 9.0, "seen_seconds_ago": 0.1, "first_seconds_ago": 0.1}
+LONG_AGO: Any = {"watched_seconds": 99.0, "seen_seconds_ago": 25.0, "first_seconds_ago": 25.0}
+HOUR_AGO: Any = {"watched_seconds": 4000.0, "seen_seconds_ago": 3600.0, "first_seconds_ago": 3600.0}
+BEATS = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
+COLLECTED: Any = {"evidence_since": "2026-11-30T11:59:45Z", "evidence_number": 1}
+"""Stacks were asked for, and are there or are not waited for any longer."""
+WAITED_FOR = LogSeen(name="beats", watched_seconds=61.0)
+
+
+def printed(
+    rule: dict[str, Any] | None,
+    lines: dict[int, LogSeen],
+    mode: str = "Act",
+    unmoved_seconds: float = 1.0,
+    silent_seconds: tuple[float, float] = (0.0, 0.0),
+    exit_code: int | None = None,
+    old: bool = False,
+    **fields: Any,
+) -> World:
+    """A job that trains, with this log rule, whose agents know it and tell of these lines. `exit_code` is that of rank 1. `old`
+    agents do not tell the pattern."""
+    watchdog = {"mode": mode, "logRules": [rule] if rule is not None else []}
+    of = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
+    patterns = {one.name: one.pattern for one in followed(of) if not old}
+    lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
+    reports = {
+        slot: trains(
+            slot,
+            log=(lines[slot],) if slot in lines else (),
+            ranks=(RankState(rank=slot, step=17, unmoved_seconds=unmoved_seconds, silent_seconds=silent),),
+        )
+        for slot, silent in enumerate(silent_seconds)
+    }
+    if exit_code is not None:
+        reports[1] = ended(1, exit_code, step=100, log=reports[1].log)
+    return world(of, PODS, reports)
+
+
+def no_restart_but_told(plan: Plan) -> bool:
+    told = [condition for condition in plan.status.conditions if condition.type == "LogRule"]
+    return no_action(plan) and [(one.status, "boom" in one.message) for one in told] == [("True", True)]
+
+
+def creates(*incarnations: int) -> Check:
+    return lambda plan: tuple(a.incarnation for a in plan.actions if isinstance(a, CreatePod)) == incarnations
+
+
+def deletes(*names: str) -> Check:
+    return lambda plan: tuple(a.name for a in plan.actions if isinstance(a, DeletePod)) == names
+
+
+def attempt(number: int, released: bool, state: State) -> Check:
+    return lambda plan: (plan.status.attempt, plan.status.released, plan.status.state) == (number, released, state)
+
+
+def says(*words: str) -> Check:
+    return lambda plan: all(word in plan.message for word in words)
+
+
+def runs(*slots: int) -> Check:
+    return lambda plan: {d.slot for d in plan.directives.values() if d.run} == set(slots)
+
+
+def restores(step: int, of: int, *tiers: str) -> Check:
+    def check(plan: Plan) -> bool:
+        told = sorted(plan.directives.values(), key=lambda d: d.slot)
+        if plan.status.restored != CheckpointRef(step=step, attempt=of) or not plan.status.released:
+            return False
+        return [d.restore.tier if d.restore else "none" for d in told] == list(tiers)
+
+    return check
+
+
+def from_zero(plan: Plan) -> bool:
+    return plan.status.released and plan.status.restored is None
+
+
+def every(*checks: Check) -> Check:
+    return lambda plan: all(check(plan) for check in checks)
+
+
+def no_action(plan: Plan) -> bool:
+    return not [a for a in plan.actions if not isinstance(a, EmitEvent)]
+
+
+def unfit(now: JobStatus, *slots: int, free: bool = True, new: bool = False, **fields: Any) -> World:
+    """The interface of these slots' pods is down, and a node like theirs may be free. `fields` are of all reports. `new`:
+    the pods were made since the ranks ended."""
+    advice = "up are eth0, lo; delete the job and apply it again with another"
+    down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
+    reports = {slot: quiet(slot, 2, **fields) for slot in (0, 1)}
+    reports |= {slot: quiet(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
+    nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
+    pods = tuple(replace(one, created_at=NOW if new else None) for one in PODS)
+    return world(job(now), pods, reports, nodes=nodes, free_nodes={"free": nodes["free"]} if free else {})
+
+
+def avoids(*nodes: str) -> Check:
+    return lambda plan: tuple(one.node for one in plan.status.avoided) == nodes
+
+
+def in_two(**fields: object) -> dict[int, Report]:
+    return {0: quiet(0, 2, **fields), 1: quiet(1, 2)}
+
+
+def kept(**fields: object) -> dict[int, Report]:
+    """The pod of slot 1 is new, and slot 0 has a copy of what its ranks had."""
+    copies = (checkpoint(17), checkpoint(16))
+    return {0: quiet(0, 2, held=copies, kept=copies, **fields), 1: quiet(1, 2)}
+
+
+HELD_10 = run_state(2, manifests=(checkpoint(10),))
+BAD_17 = Quarantined(step=17, attempt=1, why="fails its checksum")
+FIRST = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
+NUMBERED = status(State.PENDING, 1, released=False, reason="WaitingForAgents")
+HEALTHY = world(job(status()), PODS, {0: trains(0), 1: trains(1)})
+KILLED = ended(
+    1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
+)
+BROKEN = ended(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="b", at_seconds_ago=0.1))
+LATER = ended(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="l", at_seconds_ago=1.2))
+LOST_PEER = report(
+    0,
+    1,
+    AgentState.EXITED,
+    ranks=tuple(RankState(rank=rank, phase=Phase.EXIT, step=17, exit_code=1) for rank in (0, 1)),
+    failure=AgentFailure(
+        reason="RankExited",
+        message="",
+        rank=0,
+        cause="RuntimeError: Connection closed by peer [10.0.0.2]:5",
+        kind=FailureKind.PEER_FAILED,
+        fingerprint="p",
+        at_seconds_ago=0.1,
+    ),
+)
+ELSEWHERE = (pod(0, hub="wss://there#1"), pod(1, hub="wss://there#1"))
+ONE_DEAD = {0: trains(0), 1: KILLED}
+
+
+_AT = "2026-11-30T11:59:58Z"
+ASKED_TO_END: dict[str, Any] = {
+    "ledger": (
+        LedgerEntry(
+            at=_AT,
+            reason="PodDeleted",
+            fingerprint="PodDeleted/Running",
+            counted=False,
+            step=17,
+            slot=1,
+            incarnation=1,
+            attempt=1,
+        ),
+    ),
+    "last_failure": Failure(reason="PodDeleted", message="was asked to end", slot=1, at=_AT, attempt=1),
+    "restarts": RestartCounts(total=1, disruption=1),
+}
+"""The pod of slot 1, in attempt 1."""
+OVER_ITS_LIMIT = pod(
+    1,
+    phase="Failed",
+    status_reason="Evicted",
+    status_message='Usage of EmptyDir volume "cache" exceeds the limit "1Gi".',
+)
+
+
+def full_disk(used: str) -> Pod:
+    """Evicted as its node's disk was full."""
+    message = (
+        "The node was low on resource: ephemeral-storage. Threshold quantity: 107374182400, available: 94371840Ki. "
+        f"Container trainer was using {used}, request is 0, has larger consumption of ephemeral-storage. "
+        "Container log-shipper was using 36Ki, request is 0, has larger consumption of ephemeral-storage. "
+    )
+    return pod(1, phase="Failed", status_reason="Evicted", status_message=message)
+
+
+def ledger(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[LedgerEntry, ...]:
+    return tuple(
+        LedgerEntry(at="2026-11-30T11:58:00Z", reason=reason, fingerprint=fingerprint, counted=True, step=s)
+        for s in steps
+    )
+
+
+RAN_BEFORE = restarting(ledger=ledger(17), last_committed=committed(10))
+FROM_100 = status(
+    attempt=2,
+    last_committed=committed(100),
+    restored=CheckpointRef(step=100, attempt=1),
+    lineage=(LineageLink(attempt=1), LineageLink(attempt=2, parent=1, restored=CheckpointRef(step=100, attempt=1))),
+)
+FROM_90 = status(
+    attempt=3,
+    last_committed=committed(100),
+    restored=CheckpointRef(step=90, attempt=1),
+    lineage=(LineageLink(attempt=1), LineageLink(attempt=3, parent=1, restored=CheckpointRef(step=90, attempt=1))),
+)
+MANIFESTS = (checkpoint(100), checkpoint(90))
+DAMAGED = RestoreFailure(checkpoint=checkpoint(100), why="fails its checksum")
+MEMORY_20 = committed(20).model_copy(update={"tier": Tier.MEMORY})

@@ -1,0 +1,489 @@
+"""Ranks that train, that fail, and that stand still (all of it: test_hanging). Rows of test_planner."""
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import Budget
+from ciuic_operator.core import goodput as accounts
+from ciuic_operator.core.model import Node
+from tests.support.builders import (
+    NOW,
+    PODS,
+    AgentFailure,
+    AgentState,
+    RestoreFailure,
+    State,
+    checkpoint,
+    committed,
+    ended,
+    job,
+    pod,
+    quiet,
+    replace,
+    report,
+    restarting,
+    run_state,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import (
+    ASKED_TO_END,
+    BROKEN,
+    DAMAGED,
+    FROM_90,
+    FROM_100,
+    HEALTHY,
+    KILLED,
+    LATER,
+    LOST_PEER,
+    MANIFESTS,
+    ONE_DEAD,
+    OVER_ITS_LIMIT,
+    Row,
+    attempt,
+    deletes,
+    every,
+    full_disk,
+    heard_ago,
+    ledger,
+    no_action,
+    nobody_hears,
+    runs,
+    says,
+    silent,
+    stopped,
+    unmoved,
+)
+
+WELL = Node(name="node1", ready=True, unreachable=False)
+TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
+
+ROWS: tuple[Row, ...] = (
+    # ranks that do not move (all of it: test_hanging)
+    Row(
+        "ranks that stand still are asked where",
+        world(job(status()), PODS, {slot: trains(slot, ranks=(unmoved(slot),)) for slot in (0, 1)}),
+        Reason.STALLED,
+        every(attempt(1, True, State.RUNNING), lambda p: {d.evidence for d in p.directives.values()} == {1}),
+    ),
+    # running
+    Row(
+        "the first steps are made",
+        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0), 1: trains(1)}),
+        Reason.TRAINING,
+        every(attempt(1, True, State.RUNNING), no_action),
+    ),
+    Row(
+        "ranks that have run for ten minutes may have got somewhere",
+        world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: trains(0), 1: trains(1)}),
+        Reason.TRAINING,
+        lambda p: p.status.proven,
+    ),
+    Row(
+        "ranks are still loading",
+        world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)}),
+        Reason.FIRST_START,
+        no_action,
+    ),
+    Row("a healthy job is left alone", HEALTHY, Reason.TRAINING, every(no_action, runs(0, 1))),
+    Row(
+        "silence is no fault",
+        world(job(status()), PODS, {}),
+        Reason.TRAINING,
+        every(no_action, attempt(1, True, State.RUNNING)),
+    ),
+    Row(
+        "a silent agent is no fault",
+        replace(
+            HEALTHY,
+            agents={uid: replace(a, connected=False, heard_seconds_ago=300.0) for uid, a in HEALTHY.agents.items()},
+        ),
+        Reason.TRAINING,
+        no_action,
+    ),
+    Row(
+        "operator back, only slot 1 heard",
+        world(job(status()), PODS, {1: trains(1)}),
+        Reason.TRAINING,
+        every(no_action, runs(1)),
+    ),
+    Row(
+        "a quiet slot is not told to run without rendezvous",
+        world(job(status()), PODS, {1: quiet(1, 1)}),
+        Reason.TRAINING,
+        runs(),
+    ),
+    # silence (all of it: test_silence)
+    Row(
+        "a pod that neither the operator nor its neighbour hears",
+        nobody_hears(HEALTHY, 1),
+        Reason.POD_LOST,
+        every(attempt(2, False, State.RESTARTING), no_action, says("tiny-1-1", "node1", "60 s")),
+    ),
+    Row(
+        "it is made anew once the attempt is numbered",
+        nobody_hears(world(job(restarting()), PODS, {0: quiet(0, 2), 1: trains(1)}), 1),
+        Reason.POD_LOST,
+        every(attempt(2, False, State.RESTARTING), deletes("tiny-1-1")),
+    ),
+    # failure
+    Row(
+        "a killed rank",
+        world(job(status()), PODS, ONE_DEAD),
+        Reason.RANK_KILLED,
+        every(
+            attempt(2, False, State.RESTARTING),
+            runs(),
+            says("rank 1", "SIGKILL", "step 17"),
+            lambda p: p.urgent and p.status.parent == 1 and p.status.restarts.software == 1 and no_action(p),
+        ),
+    ),
+    Row(
+        "the first to die is the cause",
+        world(job(status()), PODS, {0: BROKEN, 1: KILLED}),
+        Reason.RANK_KILLED,
+        says("rank 1"),
+    ),
+    Row(
+        "without watchdog it fails",
+        world(job(status(), watchdog=False), PODS, ONE_DEAD),
+        Reason.WATCHDOG_OFF,
+        every(attempt(1, True, State.FAILED), says("SIGKILL", 'ciuic.io/watchdog: "true"')),
+    ),
+    Row(
+        "a deleted pod",
+        world(job(status()), (pod(0), pod(1, deleting=True)), {0: trains(0)}),
+        Reason.POD_DELETED,
+        every(
+            attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1 and p.status.budget is None
+        ),
+    ),
+    Row(
+        "a pod that vanished",
+        world(job(status()), (pod(0),), {0: trains(0)}),
+        Reason.POD_DELETED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "an evicted pod",
+        world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="Evicted")), {0: trains(0)}),
+        Reason.POD_EVICTED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "a pod that was evicted as its node's disk was full",
+        world(job(status()), (pod(0), full_disk("3Gi")), {0: trains(0)}),
+        Reason.POD_EVICTED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "a pod that has filled its node's disk",
+        world(job(status()), (pod(0), full_disk("830Gi")), {0: trains(0)}),
+        Reason.STORAGE_EXCEEDED,
+        says("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
+    ),
+    Row(
+        "a pod whose node was taken out of the cluster",
+        world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: trains(0)}),
+        Reason.NODE_LOST,
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
+    ),
+    Row(
+        "a pod that was evicted for what it wrote itself",
+        world(job(status()), (pod(0), OVER_ITS_LIMIT), {0: trains(0)}),
+        Reason.STORAGE_EXCEEDED,
+        every(
+            attempt(2, False, State.RESTARTING),
+            says('volume "cache" exceeds the limit "1Gi"; raise cache.size'),
+            lambda p: p.status.restarts.software == 1 and p.status.budget is not None,
+        ),
+    ),
+    Row(
+        "one that was asked to end for it, as is known when it has ended",
+        world(
+            job(status(attempt=2, **ASKED_TO_END)),
+            (pod(0), OVER_ITS_LIMIT, pod(1, 2)),
+            {0: trains(0, 2), 1: trains(1, 2)},
+        ),
+        Reason.STORAGE_EXCEEDED,
+        every(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
+    ),
+    Row(
+        "and once more, and once more",
+        world(
+            job(status(ledger=ledger(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed"))),
+            (pod(0), OVER_ITS_LIMIT),
+            {0: trains(0)},
+        ),
+        Reason.CRASH_LOOP,
+        every(attempt(1, True, State.FAILED), says("3 times without progress past step 17", "cache.size")),
+    ),
+    Row(
+        "a pod that is being evicted, whose peers fail for it",
+        world(job(status()), (pod(0), pod(1, status_reason="EvictionByEvictionAPI")), {0: BROKEN, 1: trains(1)}),
+        Reason.POD_EVICTED,
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
+    ),
+    Row(
+        "a pod that somebody's taint has ended",
+        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": WELL}),
+        Reason.POD_EVICTED,
+        every(attempt(2, False, State.RESTARTING), says("was evicted for a taint of its node")),
+    ),
+    Row(
+        "one that was ended because its node is away",
+        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(WELL, ready=False)}),
+        Reason.NODE_LOST,
+        says("is lost with its node"),
+    ),
+    Row(
+        "a pod that ended",
+        world(job(status()), (pod(0), pod(1, phase="Failed", exit_message="exit code 3")), {0: trains(0)}),
+        Reason.POD_FAILED,
+        says("exit code 3"),
+    ),
+    Row(
+        "a container that was restarted",
+        world(
+            job(status()),
+            PODS,
+            {
+                0: trains(0),
+                1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message="OOM")),
+            },
+        ),
+        Reason.AGENT_RESTARTED,
+        says("OOM"),
+    ),
+    Row(
+        "a container that was out of memory",
+        world(
+            job(status()),
+            (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
+            {
+                0: trains(0),
+                1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message="")),
+            },
+        ),
+        Reason.AGENT_RESTARTED,
+        says("OOMKilled, exit code 137; raise limits.memory"),
+    ),
+    Row(
+        "a container that was out of memory, whose peers fail for it",
+        world(
+            job(status()),
+            (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
+            {0: BROKEN, 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message=""))},
+        ),
+        Reason.AGENT_RESTARTED,
+        says("slot 1", "raise limits.memory"),
+    ),
+    Row(
+        "and one that Kubernetes starts anew after a pause",
+        silent(
+            world(
+                job(status()),
+                (
+                    pod(0),
+                    pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True, waiting_reason="CrashLoopBackOff"),
+                ),
+                {0: BROKEN, 1: trains(1)},
+            ),
+            1,
+            6.0,
+        ),
+        Reason.AGENT_RESTARTED,
+        says("slot 1", "raise limits.memory"),
+    ),
+    Row(
+        "a sidecar that Kubernetes starts anew after a pause is none of the ranks' business",
+        world(
+            job(status()),
+            (pod(0), pod(1, waiting_reason="CrashLoopBackOff", running_since=NOW)),
+            {0: trains(0), 1: trains(1)},
+        ),
+        Reason.TRAINING,
+        no_action,
+    ),
+    Row(
+        "an agent that lost its memory",
+        world(job(status()), PODS, {0: trains(0), 1: quiet(1, 0)}),
+        Reason.AGENT_RESTARTED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "a rank that stopped by itself",
+        world(job(status()), PODS, {0: ended(0, 75), 1: ended(1, 75)}),
+        Reason.RANK_STOPPED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "whom ranks stopped for is about to be known",
+        world(job(status()), PODS, {0: stopped(0, 1.0), 1: trains(1)}),
+        Reason.TRAINING,
+        every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
+    ),
+    Row(
+        "or it is not",
+        world(job(status()), PODS, {0: stopped(0, 6.0), 1: trains(1)}),
+        Reason.RANK_STOPPED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "a peer that was cut off a moment ago may be the cause",
+        silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 2.0),
+        Reason.TRAINING,
+        every(attempt(1, True, State.RUNNING), no_action),
+    ),
+    Row(
+        "one that has been cut off for longer is not waited for",
+        silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 6.0),
+        Reason.RANK_FAILED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "after its start the operator waits for the agents of the others: agents come back after 10 s",
+        replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=12.0),
+        Reason.TRAINING,
+        every(attempt(1, True, State.RUNNING), no_action),
+    ),
+    Row(
+        "not for ever",
+        replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=16.0),
+        Reason.RANK_FAILED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "a rank that lost its connection to another says that one failed, whose agent has not spoken since",
+        heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.6),
+        Reason.TRAINING,
+        every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
+    ),
+    Row(
+        "once it has spoken, and its rank lives, nobody else is to blame",
+        heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.05),
+        Reason.RANK_FAILED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "what failed first is told by when it was heard, too",
+        heard_ago(world(job(status()), PODS, {0: LATER, 1: KILLED}), 1, 0.9),
+        Reason.RANK_KILLED,
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.ledger[-1].rank == 1),
+    ),
+    Row(
+        "ranks that end well too early are not done",
+        world(job(status()), PODS, {0: ended(0, 0), 1: ended(1, 0)}),
+        Reason.RANK_STOPPED,
+        every(attempt(2, False, State.RESTARTING), says("before its last step")),
+    ),
+    Row(
+        "a checkpoint that can not be restored",
+        world(
+            job(status()),
+            PODS,
+            {
+                0: trains(0),
+                1: report(
+                    1, 1, AgentState.QUIESCED, restore_failed=RestoreFailure(checkpoint=checkpoint(16), why="crc")
+                ),
+            },
+        ),
+        Reason.RESTORE_FAILED,
+        lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(16, 1)],
+    ),
+    Row(
+        "the last step's checkpoint can not be restored",
+        world(job(FROM_100), PODS, {0: report(0, 2, AgentState.QUIESCED, restore_failed=DAMAGED), 1: quiet(1, 2)}),
+        Reason.RESTORE_FAILED,
+        every(
+            attempt(3, False, State.RESTARTING),
+            lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(100, 1)],
+        ),
+    ),
+    Row(
+        "a failure after the last step's checkpoint was given up",
+        world(job(FROM_90), PODS, {0: trains(0, 3, 93, run=run_state(3, manifests=MANIFESTS)), 1: ended(1, -9, 3, 93)}),
+        Reason.RANK_KILLED,
+        every(
+            attempt(4, False, State.RESTARTING),
+            lambda p: p.status.last_committed is not None and p.status.last_committed.step == 90,
+        ),
+    ),
+    Row(
+        "a failure after the last step's checkpoint is in S3",
+        world(job(status(last_committed=committed(100))), PODS, {0: trains(0, 1, 100), 1: ended(1, -9, 1, 100)}),
+        Reason.COMPLETED,
+        every(attempt(1, True, State.COMPLETE), says("the last checkpoint is step 100")),
+    ),
+    Row(
+        "the third equal failure without progress",
+        world(job(status(ledger=ledger(17, 17), highest_step=17)), PODS, ONE_DEAD),
+        Reason.CRASH_LOOP,
+        every(attempt(1, True, State.FAILED), no_action),
+    ),
+    Row(
+        "equal failures with progress go on",
+        world(job(status(ledger=ledger(3, 9), highest_step=9)), PODS, ONE_DEAD),
+        Reason.RANK_KILLED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "also where a checkpoint from long before was restored in between",
+        world(
+            job(status(ledger=ledger(130, 150), highest_step=199, account=accounts.opened(NOW, 170))), PODS, ONE_DEAD
+        ),
+        Reason.RANK_KILLED,
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.ledger[-1].step == 170),
+    ),
+    Row(
+        "a script that fails alike three times in an hour",
+        world(job(status(ledger=ledger(17, 17), highest_step=17), command=["python", "x.py"]), PODS, ONE_DEAD),
+        Reason.CRASH_LOOP,
+        lambda p: p.message.startswith("3 times in 3600 s: rank 1"),
+    ),
+    Row(
+        "a script that failed alike long ago",
+        world(
+            job(
+                status(
+                    ledger=tuple(e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in ledger(17, 17)),
+                    highest_step=17,
+                ),
+                command=["python", "x.py"],
+            ),
+            PODS,
+            ONE_DEAD,
+        ),
+        Reason.RANK_KILLED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "what costs nothing is not refused for what was spent",
+        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
+        Reason.POD_DELETED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Row(
+        "the budget is spent",
+        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
+        Reason.RESTART_BUDGET_SPENT,
+        lambda p: p.status.state is State.FAILED,
+    ),
+    Row(
+        "the budget's window is over",
+        world(job(status(budget=Budget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
+        Reason.RANK_KILLED,
+        lambda p: p.status.budget is not None and p.status.budget.used == 1,
+    ),
+    Row(
+        "a node that is about to go",
+        world(
+            job(status()),
+            PODS,
+            {0: trains(0), 1: trains(1)},
+            nodes={"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
+        ),
+        Reason.LEAVING,
+        every(deletes("tiny-1-1"), attempt(1, True, State.RUNNING), says("node node1 is about to go (taint karpenter")),
+    ),
+)

@@ -1,0 +1,419 @@
+"""From the first look until ranks are let go. Rows of test_planner."""
+
+from ciuic_api.reasons import Reason
+from ciuic_api.wire.messages import UploadState
+from tests.support.builders import (
+    PODS,
+    Attempt,
+    CheckpointRef,
+    LineageLink,
+    Owner,
+    Preflight,
+    PreflightProblem,
+    State,
+    StoreState,
+    checkpoint,
+    committed,
+    job,
+    pod,
+    quiet,
+    restarting,
+    run_state,
+    status,
+    trains,
+    world,
+)
+from tests.unit.operator.planner_cases.fixtures import (
+    FIRST,
+    MEMORY_20,
+    NUMBERED,
+    Row,
+    attempt,
+    creates,
+    every,
+    from_zero,
+    restores,
+    runs,
+    says,
+)
+
+ROWS: tuple[Row, ...] = (
+    # the beginning
+    Row(
+        "a new job gets all its pods at once",
+        world(job()),
+        Reason.CREATING_PODS,
+        every(creates(0, 1), lambda p: p.status.next_incarnation == 2 and p.urgent),
+    ),
+    Row(
+        "a quota refusal is reported, and one pod is retried",
+        world(job(), refused="pods is forbidden: exceeded quota: pods"),
+        Reason.POD_CONFIG_ERROR,
+        every(creates(0), says("exceeded quota"), lambda p: p.urgent),
+    ),
+    Row(
+        "pods of a deleted namesake end first",
+        world(job(), foreign_pods=("tiny-0-0",)),
+        Reason.WAITING_FOR_OLD_PODS,
+        every(creates(), says("tiny-0-0")),
+    ),
+    Row(
+        "a pod that fits nowhere",
+        world(job(FIRST), (pod(0, phase="Pending", unschedulable="0/1 nodes: cpu"), pod(1))),
+        Reason.UNSCHEDULABLE,
+        says("tiny-0-0", "0/1 nodes"),
+    ),
+    Row(
+        "a pod that the kubelet can not start",
+        world(
+            job(FIRST),
+            (pod(0, phase="Pending", waiting_reason="ContainerCreating"), pod(1)),
+            held_up={pod(0).uid: 'FailedMount: configmap "helo" not found'},
+        ),
+        Reason.POD_CONFIG_ERROR,
+        says("tiny-0-0", 'FailedMount: configmap "helo" not found'),
+    ),
+    Row(
+        "an image that does not exist",
+        world(
+            job(FIRST),
+            (pod(0), pod(1, phase="Pending", waiting_reason="ImagePullBackOff", waiting_message="not found")),
+        ),
+        Reason.IMAGE_UNAVAILABLE,
+        says("tiny-1-1", "not found"),
+    ),
+    Row(
+        "a missing secret",
+        world(
+            job(FIRST),
+            (
+                pod(0),
+                pod(
+                    1,
+                    phase="Pending",
+                    waiting_reason="CreateContainerConfigError",
+                    waiting_message='secret "s3" not found',
+                ),
+            ),
+        ),
+        Reason.POD_CONFIG_ERROR,
+        says('secret "s3" not found'),
+    ),
+    Row(
+        "an agent that ends again and again",
+        world(job(NUMBERED), (pod(0), pod(1, restarts=3, exit_message="exit code 1")), {0: quiet(0, 1)}),
+        Reason.POD_FAILED,
+        says("tiny-1-1", "exit code 1"),
+    ),
+    Row("agents connect", world(job(FIRST), PODS, {1: quiet(1, 0)}), Reason.WAITING_FOR_AGENTS, says("tiny-0-0")),
+    Row(
+        "the store does not answer at first",
+        world(
+            job(FIRST),
+            PODS,
+            {0: quiet(0, 0, run=run_state(0, store=StoreState.UNREACHABLE, message="timeout")), 1: quiet(1, 0)},
+        ),
+        Reason.WAITING_FOR_STORE,
+        says("timeout"),
+    ),
+    Row(
+        "wrong credentials",
+        world(
+            job(FIRST),
+            PODS,
+            {0: quiet(0, 0, run=run_state(0, store=StoreState.REFUSED, message="403 for bucket ckpt")), 1: quiet(1, 0)},
+        ),
+        Reason.STORE_REFUSED,
+        says("403 for bucket ckpt"),
+    ),
+    Row(
+        "the first attempt gets a number",
+        world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, owner=None)), 1: quiet(1, 0)}),
+        Reason.WAITING_FOR_AGENTS,
+        every(attempt(1, False, State.PENDING), lambda p: p.urgent and runs()(p)),
+    ),
+    Row(
+        "the store goes away before the first attempt has claimed the run",
+        world(
+            job(NUMBERED),
+            PODS,
+            {
+                0: quiet(0, 1, run=run_state(1, store=StoreState.UNREACHABLE, message="timeout", claimed_attempt=0)),
+                1: quiet(1, 1),
+            },
+        ),
+        Reason.WAITING_FOR_STORE,
+        says("timeout"),
+    ),
+    Row(
+        "a run of which somebody has copied the checkpoints alone",
+        world(
+            job(FIRST),
+            PODS,
+            {0: quiet(0, 0, run=run_state(0, owner=None, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 0)},
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
+    ),
+    Row(
+        "what its records do not tell of counts, too",
+        world(
+            job(status(State.PENDING, 4, released=False, parent=3, reason="WaitingForAgents")),
+            PODS,
+            {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 4)},
+        ),
+        Reason.RESTORING,
+        restores(5000, 3, "s3", "s3"),
+    ),
+    Row(
+        "a spec that can not run keeps no deadline running",
+        world(job(problems=((Reason.WATCHDOG_CONTRADICTION, "both"),), runPolicy={"startupDeadlineSeconds": 60})),
+        Reason.WATCHDOG_CONTRADICTION,
+        lambda p: p.status.started_at is None,
+    ),
+    Row(
+        "higher than any number the run has seen",
+        world(
+            job(FIRST),
+            PODS,
+            {
+                0: quiet(
+                    0,
+                    0,
+                    run=run_state(
+                        0,
+                        attempts=(Attempt(attempt=1), Attempt(attempt=3, parent=1, restored=checkpoint(8))),
+                        manifests=(checkpoint(8),),
+                        owner=Owner(uid="dead", namespace="team", cluster="cluster-1", attempt=5),
+                    ),
+                ),
+                1: quiet(1, 0),
+            },
+            owner_alive=False,
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        every(
+            attempt(6, False, State.PENDING),
+            lambda p: p.status.parent == 3,
+            lambda p: any(d.take_over == "dead" and d.claim for d in p.directives.values()),
+        ),
+    ),
+    Row(
+        "above ranks whose status was removed, from what they have committed since slot 0 looked",
+        world(
+            job(FIRST),
+            PODS,
+            {0: trains(0, 3, upload=UploadState(committed=checkpoint(30, 3))), 1: trains(1, 3)},
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
+    ),
+    Row(
+        "the run is another living job's",
+        world(
+            job(FIRST),
+            PODS,
+            {
+                0: quiet(
+                    0,
+                    0,
+                    run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team", name="first")),
+                ),
+                1: quiet(1, 0),
+            },
+            owner_alive=True,
+        ),
+        Reason.RUN_OWNED,
+        every(says("team/first"), lambda p: p.status.attempt == 0),
+    ),
+    Row(
+        "the run's owner is not yet looked for",
+        world(
+            job(FIRST),
+            PODS,
+            {
+                0: quiet(0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team"))),
+                1: quiet(1, 0),
+            },
+        ),
+        Reason.CHOOSING_RESTORE,
+        lambda p: p.status.attempt == 0,
+    ),
+    Row(
+        "the run's owner is of another cluster",
+        world(
+            job(FIRST),
+            PODS,
+            {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))), 1: quiet(1, 0)},
+        ),
+        Reason.RUN_OWNED_ELSEWHERE,
+        says("ciuic.io/take-over-run: far"),
+    ),
+    Row(
+        "unless the annotation names it",
+        world(
+            job(FIRST, take_over="far"),
+            PODS,
+            {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2", attempt=2))), 1: quiet(1, 0)},
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        attempt(3, False, State.PENDING),
+    ),
+    Row(
+        "resume Never beside checkpoints",
+        world(
+            job(FIRST, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
+            PODS,
+            {
+                0: quiet(0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),))),
+                1: quiet(1, 0),
+            },
+        ),
+        Reason.RUN_HAS_CHECKPOINTS,
+        lambda p: p.status.state is State.FAILED,
+    ),
+    Row(
+        "checkpoints of another model",
+        world(
+            job(FIRST),
+            PODS,
+            {
+                0: quiet(
+                    0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),), contract="other")
+                ),
+                1: quiet(1, 0),
+            },
+        ),
+        Reason.CONTRACT_DIFFERS,
+        lambda p: p.status.state is State.FAILED and '"other" is malformed' in p.message,
+    ),
+    Row(
+        "a check failed in a pod",
+        world(
+            job(NUMBERED),
+            PODS,
+            {
+                0: quiet(0, 1),
+                1: quiet(
+                    1,
+                    1,
+                    preflight=Preflight(
+                        problems=(PreflightProblem(code="Interface", message="ib0 does not exist; there are eth0, lo"),)
+                    ),
+                ),
+            },
+        ),
+        Reason.PREFLIGHT_FAILED,
+        every(says("slot 1", "eth0"), runs()),
+    ),
+    Row(
+        "an agent still checks",
+        world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1, preflight=None)}),
+        Reason.QUIESCING,
+        runs(),
+    ),
+    Row(
+        "not released before the run is ours",
+        world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiet(1, 1)}),
+        Reason.CHOOSING_RESTORE,
+        runs(),
+    ),
+    Row(
+        "not released on an old look at the run",
+        world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiet(1, 1)}),
+        Reason.CHOOSING_RESTORE,
+        runs(),
+    ),
+    Row(
+        "a new run starts at step 0",
+        world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1)}),
+        Reason.FIRST_START,
+        every(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
+    ),
+    Row(
+        "an applied-again job goes on from its run",
+        world(
+            job(
+                status(
+                    State.PENDING,
+                    4,
+                    False,
+                    parent=3,
+                    lineage=(
+                        LineageLink(attempt=1),
+                        LineageLink(attempt=3, parent=1, restored=CheckpointRef(step=8, attempt=1)),
+                    ),
+                )
+            ),
+            PODS,
+            {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(16, 3), checkpoint(8, 1)))), 1: quiet(1, 4)},
+        ),
+        Reason.RESTORING,
+        restores(16, 3, "s3", "s3"),
+    ),
+    Row(
+        "an own script has no store",
+        world(job(NUMBERED, command=["python", "x.py"]), PODS, {0: quiet(0, 1, run=None), 1: quiet(1, 1)}),
+        Reason.SCRIPT_STARTED,
+        every(from_zero, runs(0, 1), lambda p: p.status.step is None),
+    ),
+    Row(
+        "but for one that keeps its state by ours",
+        world(
+            job(
+                restarting(),
+                command=["python", "x.py"],
+                checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "9Mi"}},
+            ),
+            PODS,
+            {0: quiet(0, 2, held=(checkpoint(20),)), 1: quiet(1, 2, held=(checkpoint(20),))},
+        ),
+        Reason.RESTORING,
+        restores(20, 1, "memory", "memory"),
+    ),
+    Row(
+        "memory of pods that are all gone is no checkpoint either",
+        world(
+            job(
+                status(
+                    State.FAILED,
+                    reason="CrashLoop",
+                    finished_at="2026-11-30T11:59:00Z",
+                    last_committed=committed(16),
+                    last_checkpoint=MEMORY_20,
+                )
+            )
+        ),
+        Reason.CRASH_LOOP,
+        lambda p: p.status.last_checkpoint == committed(16),
+    ),
+    Row(
+        "memory that went with its pod is no checkpoint any more",
+        world(
+            job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
+            PODS,
+            {0: quiet(0, 2, held=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))), 1: quiet(1, 2)},
+        ),
+        Reason.RESTORING,
+        lambda p: p.status.last_checkpoint == committed(16),
+    ),
+    Row(
+        "memory that every slot holds is one as long as they do",
+        world(
+            job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
+            PODS,
+            {
+                0: quiet(0, 2, held=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
+                1: quiet(1, 2, held=(checkpoint(20),)),
+            },
+        ),
+        Reason.RESTORING,
+        lambda p: p.status.last_checkpoint == MEMORY_20,
+    ),
+    Row(
+        "an own script is numbered at once",
+        world(job(FIRST, command=["python", "x.py"]), PODS, {}),
+        Reason.WAITING_FOR_AGENTS,
+        attempt(1, False, State.PENDING),
+    ),
+)

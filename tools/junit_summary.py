@@ -1,0 +1,32 @@
+"""One line for several runs of pytest: `python tools/junit_summary.py JUNIT_XML...`. Called by tools/test."""
+
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from xml.etree import ElementTree
+
+WORDS = {"failures": "failed", "errors": "errors", "skipped": "skipped"}
+
+
+def totals(documents: Sequence[str]) -> str:
+    """Each is what `--junitxml` wrote."""
+    found: Counter[str] = Counter()
+    for document in documents:
+        for suite in ElementTree.fromstring(document).iter("testsuite"):
+            bad = {word: int(suite.get(name, "0")) for name, word in WORDS.items()}
+            found.update(bad | {"passed": int(suite.get("tests", "0")) - sum(bad.values())})
+    said = [f"{found[word]} {word}" for word in ("failed", "errors", "passed", "skipped") if found[word]]
+    return f"all levels: {', '.join(said) or 'no tests'}"
+
+
+def main(files: Sequence[Path]) -> int:
+    missing = [file for file in files if not file.exists()]
+    print(totals([file.read_text() for file in files if file not in missing]))
+    for file in missing:
+        print(f"{file.stem}: pytest ended before it could write its results")
+    return len(missing)
+
+
+if __name__ == "__main__":
+    sys.exit(main([Path(name) for name in sys.argv[1:]]))

@@ -1,0 +1,1 @@
+"""Workers that upload, commit and restore checkpoints."""

@@ -1,0 +1,39 @@
+"""What the newest directive means for uploads, and what waits in this pod's memory under it. Used by `uploads`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ciuic_api.wire.lineage import Attempt, CheckpointId, counts
+from ciuic_api.wire.messages import Keep
+from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier
+
+
+@dataclass(frozen=True, kw_only=True)
+class Orders:
+    """What the newest directive means for uploads."""
+
+    attempt: int = 0
+    """Its lineage counts."""
+    slot: int = 0
+    lineage: tuple[Attempt, ...] = ()
+    tiers: Mapping[int, MemoryTier] = field(default_factory=dict)
+    """By rank, of this pod."""
+    keep: Keep = field(default_factory=Keep)
+    confirmed_at: float = -1e9
+    """When a directive last confirmed the attempt, of the monotonic clock."""
+
+    def count(self, checkpoint: CheckpointId) -> bool:
+        return counts(checkpoint, self.attempt, self.lineage)
+
+    @property
+    def restored(self) -> CheckpointId | None:
+        return next((link.restored for link in self.lineage if link.attempt == self.attempt), None)
+
+    def pending(self) -> list[tuple[int, Held]]:
+        """By rank of this pod, what waits for its upload, whether it counts or not."""
+        return [(rank, held) for rank, tier in self.tiers.items() for held in tier.held() if held.pending]
+
+    def uploaded(self) -> list[Held]:
+        """Of this pod's ranks, what counts and is in S3."""
+        found = [held for tier in self.tiers.values() for held in tier.held() if held.persist and held.settled]
+        return [held for held in found if self.count(held.checkpoint)]

@@ -1,0 +1,1 @@
+"""Prefetching and caching of training data from S3."""

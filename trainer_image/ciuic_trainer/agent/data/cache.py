@@ -1,0 +1,160 @@
+"""Token shards on the node's disk, shared by all pods that mount the folder. Used by `preload`, from its one thread.
+
+What is in use is locked (flock), and so is what is being written: the kernel lets go of the locks of a process that was
+killed. A shard gets its name when it is whole and on the disk; a `.part` without a lock is rubbish of somebody's death.
+"""
+
+import errno
+import fcntl
+import hashlib
+import os
+import zlib
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.ipc.data_requests import DataFile
+
+KEPT_FREE = 0.1
+"""Part of the disk that stays free: below it the kubelet begins to evict pods."""
+PIECE_BYTES = 8 * 1024**2
+
+
+class NoRoom(Exception):
+    """All that is there is in use."""
+
+
+class ShardCache:
+    def __init__(self, folder: Path, limit_bytes: int = 0, kept_free: float = KEPT_FREE) -> None:
+        """`limit_bytes` 0: as much as the disk has."""
+        self._folder = folder
+        self._limit_bytes = limit_bytes
+        self._kept_free = kept_free
+        self._held: dict[Path, BinaryIO] = {}
+
+    def place(self, file: DataFile) -> Path:
+        return self._folder / hashlib.sha256(f"{file.url} {file.size_bytes} {file.crc32}".encode()).hexdigest()[:32]
+
+    def take(self, file: DataFile) -> bool:
+        """Whether it is here and sound; if so, it stays until it is not among what is kept."""
+        place = self.place(file)
+        if place in self._held:
+            return True
+        try:
+            opened = place.open("rb")
+        except FileNotFoundError:
+            return False
+        fcntl.flock(opened, fcntl.LOCK_SH)
+        if not _still_there(opened, place):
+            opened.close()
+            return False
+        if _crc32(opened) != file.crc32:
+            place.unlink(missing_ok=True)
+            opened.close()
+            return False
+        with suppress(PermissionError):  # another user's: it looks as if nobody had taken it lately
+            os.utime(place)
+        self._held[place] = opened
+        return True
+
+    def keep(self, files: Collection[DataFile]) -> None:
+        """Everything else may be deleted by whoever needs the room."""
+        kept = {self.place(file) for file in files}
+        for place in self._held.keys() - kept:
+            self._held.pop(place).close()
+
+    def put(self, file: DataFile, pieces: Iterable[bytes]) -> bool:
+        """False: another pod is bringing it at this moment. Raises Damaged, NoRoom."""
+        try:
+            return self._write(file, pieces)
+        except OSError as error:  # of closing the file too, which writes what is still buffered
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise NoRoom(f"the disk of the cache is full: {error}") from error
+            raise
+
+    def _write(self, file: DataFile, pieces: Iterable[bytes]) -> bool:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        place = self.place(file)
+        part = place.with_suffix(".part")
+        with part.open("ab") as opened:
+            if not _locked(opened) or not _still_there(opened, part):
+                return False
+            try:
+                opened.truncate(0)
+                self._make_room(file.size_bytes or 0)
+                size_bytes = crc32 = 0
+                for piece in pieces:
+                    crc32 = zlib.crc32(piece, crc32)
+                    size_bytes += opened.write(piece)
+                if (size_bytes, crc32) != (file.size_bytes, file.crc32):
+                    raise Damaged(
+                        f"{file.url} is not what its manifest describes: make the data anew, or copy it again"
+                    )
+                opened.flush()
+                os.fsync(opened.fileno())
+                part.rename(place)
+            except BaseException:
+                part.unlink(missing_ok=True)
+                raise
+        return True
+
+    def _make_room(self, size_bytes: int) -> None:
+        """Deletes what was taken longest ago and nobody uses."""
+        found = []
+        for path in self._folder.iterdir():
+            with suppress(FileNotFoundError):
+                status = path.stat()
+                found.append((status.st_mtime, path, status.st_size))
+        used = sum(size for _, _, size in found)
+        oldest_first = iter(sorted(found))
+        while size_bytes > self._room(used):
+            victim = next(oldest_first, None)
+            if victim is None:
+                raise NoRoom(
+                    f"the cache has no room for {size_bytes} more bytes of token data: {used} are in use; raise cache.size"
+                    " or free the disk"
+                )
+            _, path, size = victim
+            if _delete_unused(path):
+                used -= size
+
+    def _room(self, used: int) -> int:
+        disk = os.statvfs(self._folder)
+        free = disk.f_bavail * disk.f_frsize - int(self._kept_free * disk.f_blocks * disk.f_frsize)
+        return min(free, self._limit_bytes - used) if self._limit_bytes else free
+
+
+def _delete_unused(path: Path) -> bool:
+    try:
+        with path.open("rb") as opened:
+            if not _locked(opened):
+                return False
+            path.unlink()
+    except FileNotFoundError:
+        pass
+    return True
+
+
+def _locked(opened: BinaryIO) -> bool:
+    try:
+        fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _still_there(opened: BinaryIO, path: Path) -> bool:
+    """Whether the name still is that of the opened file: it may have been renamed or deleted before the lock was had."""
+    try:
+        return os.path.samestat(os.fstat(opened.fileno()), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+def _crc32(opened: BinaryIO) -> int:
+    crc32 = 0
+    while piece := opened.read(PIECE_BYTES):
+        crc32 = zlib.crc32(piece, crc32)
+    return crc32

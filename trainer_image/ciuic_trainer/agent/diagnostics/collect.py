@@ -1,0 +1,145 @@
+"""What is kept of ranks that do not move, before anything is killed. Called by `witness` in a thread.
+
+Nothing here needs a rank to do anything but to answer for its collectives, and that is not waited for.
+"""
+
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import asdict
+
+from ciuic_api.wire.messages import Stack
+from ciuic_trainer.agent.ranks.group import Subject
+from ciuic_trainer.agent.ranks.processes import descendants
+from ciuic_trainer.ipc import flight_recorder
+from ciuic_trainer.system import cgroup_memory
+
+from . import stacks
+
+BETWEEN_SECONDS = 1.0
+FRAMES = 12
+FRAME_CHARACTERS = 160
+CHILDREN = 64
+"""Of one rank: as many as can mostly be looked at between the two looks at the rank itself."""
+CHILDREN_SECONDS = 3.0
+"""So long after the beginning no more of them are looked at."""
+COLLECTIVES = 100
+FILE_CHARACTERS = 64 * 1024
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+POD_FILES = (
+    "/sys/fs/cgroup/memory.events",
+    "/sys/fs/cgroup/memory.pressure",
+    "/sys/fs/cgroup/memory/memory.oom_control",
+    "/proc/loadavg",
+    "/proc/meminfo",
+)
+"""Of cgroup v2, then v1; what is not there is left out."""
+
+
+def known(subjects: Sequence[Subject]) -> dict[str, Any]:
+    """Of ranks of which one ended badly, without asking the others."""
+    ranks = [{"rank": one.rank, "exit_code": one.exit_code, **_kept(one)} for one in subjects]
+    return {"ranks": ranks, **_pod()}
+
+
+def _pod() -> dict[str, Any]:
+    """Its memory, and what else tells of it and of the load of its node."""
+    files = {path: text for path in POD_FILES if (text := _read(path))}
+    return {"memory": vars(cgroup_memory.look()), "pod": files}
+
+
+def _kept(subject: Subject) -> dict[str, Any]:
+    return {"progress": dict(subject.progress), "last_lines": list(subject.lines)}
+
+
+def collect(subjects: Sequence[Subject]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
+    """The short form for the report and the whole for people: about two seconds, and never more than seven, however many
+    can not be read: all are looked at at once."""
+    living = [(subject.pid, subject) for subject in subjects if subject.pid is not None]
+    with ThreadPoolExecutor(max_workers=len(living) or 1) as each:
+        found = list(each.map(lambda one: _look(one[0], one[1], len(living)), living))
+    return tuple(told for told, _ in found), {"ranks": [whole for _, whole in found], **_pod()}
+
+
+def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, Any]]:
+    """Twice, to see whether anything changes; at its children in between. At the process that tells where it is, if one does: what
+    was started may be a shell that waits for it. `ranks`: how many the pod has."""
+    tells = subject.progress.get("pid", 0)  # before the rank has imported anything it is this agent
+    below = descendants(started)
+    pid = tells if tells in below else started
+    began, cpu = time.monotonic(), _cpu_seconds(pid)
+    flight_recorder.ask(subject.collectives_file)
+    before, _ = stacks.read(pid)
+    again_at = time.monotonic() + BETWEEN_SECONDS
+    others = [child for child in below if child != pid]
+    children = _children(others, began + CHILDREN_SECONDS)
+    time.sleep(max(0.0, again_at - time.monotonic()))
+    state = _state(pid)
+    after, unread = stacks.read(pid)
+    main = next((threads[0].frames for threads in (after, before) if threads), ())
+    elapsed = max(time.monotonic() - began, 0.001)
+    calls = flight_recorder.answered(subject.collectives_file)
+    share = round(max(0.0, _cpu_seconds(pid) - cpu) / elapsed, 2)
+    told = Stack(
+        rank=subject.rank,
+        process_state=state,
+        cpu_share=share,
+        frames=tuple(frame[:FRAME_CHARACTERS] for frame in main[:FRAMES]),
+        collectives=flight_recorder.telling(calls, ranks),
+    )
+    whole = {
+        "rank": subject.rank,
+        "pid": pid,
+        "process_state": state,
+        "waits_in_kernel": _read(f"/proc/{pid}/wchan"),
+        "cpu_share": share,
+        "stacks": [[asdict(thread) for thread in threads] for threads in (before, after)],
+        "unread": unread,
+        "collectives": [asdict(call) for call in calls[-COLLECTIVES:]],
+        **children,
+        **_kept(subject),
+    }
+    return told, whole
+
+
+def _children(living: list[int], until: float) -> dict[str, Any]:
+    """Workers of a data loader, for example; and how many of them were not looked at."""
+    seen = [
+        {
+            "pid": child,
+            "name": _read(f"/proc/{child}/comm").strip(),
+            "process_state": _state(child),
+            "waits_in_kernel": _read(f"/proc/{child}/wchan"),
+            "stacks": [asdict(thread) for thread in stacks.read(child)[0]],
+        }
+        for child in living[:CHILDREN]
+        if time.monotonic() < until
+    ]
+    return {"children": seen, "children_left_out": len(living) - len(seen)}
+
+
+def _state(pid: int) -> str:
+    fields = _stat(pid)
+    return fields[0] if fields else ""
+
+
+def _cpu_seconds(pid: int) -> float:
+    """Of all its threads."""
+    fields = _stat(pid)
+    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND if fields else 0.0
+
+
+def _stat(pid: int) -> list[str]:
+    """Fields of /proc/PID/stat from the state on."""
+    return _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+
+
+def _read(path: str) -> str:
+    try:
+        return Path(path).read_text(errors="replace")[:FILE_CHARACTERS]
+    except OSError:
+        return ""

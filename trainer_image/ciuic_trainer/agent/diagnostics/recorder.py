@@ -1,0 +1,134 @@
+"""Keeps what was seen of a failure: asked for by the operator when nothing moves, by itself when a rank ends badly.
+
+Used by `runtime` on its event loop. Collecting and uploading happen in a thread; only the end of a job waits for them.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ciuic_api.wire.messages import Evidence, Stack
+from ciuic_trainer.agent.ranks.group import Subject
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.storage.s3 import StoreError
+from ciuic_trainer.system.redaction import redact_document
+
+from . import collect
+
+logger = logging.getLogger(__name__)
+
+KEPT = 8
+"""Files in the pod: some failures, however long it lives."""
+Collect = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
+
+
+@dataclass
+class Witness:
+    store: RunStore | None
+    folder: Path
+    """In the pod. `kubectl deepseek evidence` reads it where the store has nothing."""
+    threads: Executor
+    told: Callable[[], None]
+    """Called, on the loop, when there is more to report."""
+    gpus: Callable[[], dict[str, Any]]
+    """What the driver says of them now."""
+    uploading: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "evidence"))
+    """Of its own: a store that is away holds each for a minute, and copies in memory are to come back meanwhile."""
+    newest: Evidence | None = None
+    _taken: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By attempt and number: as which of all it was asked for."""
+    _tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    def ask(self, attempt: int, number: int, slot: int, look: Callable[[], Sequence[Subject]]) -> None:
+        """What ranks do that do not move. The same question again changes nothing, and looks at nothing."""
+        if self._is_new(attempt, number):
+            subjects = look()
+            self._begin(attempt, number, slot, lambda: collect.collect(subjects))
+
+    def keep(self, attempt: int, slot: int, look: Callable[[], Sequence[Subject]]) -> None:
+        """What is known of ranks of which one ended badly: the others are about to be killed."""
+        if self._is_new(attempt, 0):
+            whole = collect.known(look())
+            self._begin(attempt, 0, slot, lambda: ((), whole))
+
+    def done(self) -> bool:
+        """Nothing is being collected or uploaded any more."""
+        return not self._tasks
+
+    def upload_profile(self, file: Path) -> None:
+        """A trace that a rank has written."""
+        if self.store is not None:
+            self._follow(asyncio.create_task(self._upload_profile(self.store, file)))
+
+    async def _upload_profile(self, store: RunStore, file: Path) -> None:
+        def upload() -> str:
+            with file.open("rb") as opened:
+                return store.put_profile(file.name, opened)
+
+        try:
+            place = await asyncio.get_running_loop().run_in_executor(self.uploading, upload)
+        except (StoreError, OSError) as error:
+            logger.warning("%s could not be uploaded: %s", file.name, error)
+            return
+        logger.info("profile: %s", place)
+
+    def _is_new(self, attempt: int, number: int) -> bool:
+        new = (attempt, number) not in self._taken
+        self._taken.setdefault((attempt, number), len(self._taken))
+        return new
+
+    def _begin(self, attempt: int, number: int, slot: int, collect: Collect) -> None:
+        self._follow(asyncio.create_task(self._take(attempt, number, slot, collect)))
+
+    def _follow(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _take(self, attempt: int, number: int, slot: int, collect: Collect) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            stacks, whole = await loop.run_in_executor(self.threads, collect)
+        except Exception as error:
+            logger.exception("collecting diagnostics failed with an unexpected error")
+            stacks, whole = (), {"error": repr(error)}
+        self._tell(Evidence(attempt=attempt, number=number, stacks=stacks))
+        told = {"attempt": attempt, "number": number, "slot": slot, **self.gpus()}
+        data = json.dumps(redact_document(told | whole), indent=1).encode()
+        try:
+            await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
+        except OSError as error:
+            logger.warning("evidence could not be written to %s: %s", self.folder, error)
+        if self.store is None:
+            return
+        name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
+        store = self.store
+        try:
+            place = await loop.run_in_executor(self.uploading, lambda: store.put_evidence(name, data))
+        except StoreError as error:
+            logger.warning("evidence %s could not be uploaded: %s", name, error)
+            return
+        self._tell(Evidence(attempt=attempt, number=number, stacks=stacks, place=place))
+
+    def _write(self, name: str, data: bytes) -> None:
+        self.folder.mkdir(exist_ok=True)
+        unfinished = self.folder / f"{name}.unfinished"
+        unfinished.write_bytes(data)
+        unfinished.rename(self.folder / name)
+        for old in sorted(self.folder.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)[:-KEPT]:
+            old.unlink()
+
+    def _tell(self, found: Evidence) -> None:
+        """An upload may end after something newer was found."""
+        newest = self.newest
+        if newest is not None and self._order(found) < self._order(newest):
+            return
+        self.newest = found
+        self.told()
+
+    def _order(self, found: Evidence) -> int:
+        return self._taken[found.attempt, found.number]

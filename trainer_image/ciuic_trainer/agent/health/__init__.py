@@ -1,0 +1,1 @@
+"""Preflight checks and monitoring of GPUs, memory and disk."""

@@ -1,0 +1,1 @@
+"""Heartbeats and snapshot replication between the agents of one job."""

@@ -1,0 +1,1 @@
+"""Starting, monitoring and stopping the rank processes of a pod."""

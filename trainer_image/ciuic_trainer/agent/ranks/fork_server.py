@@ -1,0 +1,224 @@
+"""A process that imports slow packages once and forks ranks on request. See decision 0010.
+
+Its arguments are the descriptor of a SOCK_SEQPACKET socket and the dotted names to preload. Each `Fork` request carries two or
+three descriptors: the rank's output, a pipe on which the agent permits the rank to start, and rank 0's rendezvous listener.
+The reply is `Forked`. If a forked rank could differ from a new process, the server refuses and the agent uses exec.
+"""
+
+import atexit
+import builtins
+import gc
+import io
+import os
+import pkgutil
+import runpy
+import socket
+import sys
+import types
+from collections.abc import Sequence
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import TracebackType
+from typing import NoReturn
+
+import msgspec
+
+from ciuic_trainer.ipc import fault_injection, flight_recorder, rank_env
+from ciuic_trainer.system import ptrace
+
+from .script_imports import ImportInputs
+
+MAX_MESSAGE_BYTES = 1 << 20
+OWN_FRAMES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
+
+
+class Fork(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    """What the process is called in `ps` and `top`, 15 bytes at most."""
+    module: str = ""
+    """Run as `python -m` does; empty for a script."""
+    script: str = ""
+    arguments: tuple[str, ...] = ()
+    command: tuple[str, ...]
+    """The full command line, for `sys.orig_argv`."""
+    environ_changes: dict[str, str | None]
+    """The variables that differ from those the server was started with. None removes a variable."""
+    threads: int | None = None
+    """The number of intra-op threads to set in torch; None keeps the number that torch chose."""
+
+
+class Forked(msgspec.Struct, frozen=True, kw_only=True):
+    """Also said once without anything, when the modules are imported."""
+
+    pid: int = 0
+    refused: str = ""
+    """Why it was not forked."""
+
+
+def main(arguments: Sequence[str]) -> NoReturn:
+    channel = socket.socket(fileno=int(arguments[0]))
+    _name("fork-server")
+    gc.disable()  # an import makes a million objects and no garbage: looking for it takes a fifth of the time
+    inputs = ImportInputs()
+    with inputs.record():
+        import_error = _preload(arguments[1:])
+    _stop_thread_pools()
+    gc.freeze()  # what is there now is never collected: the pages stay shared with the ranks
+    gc.enable()
+    channel.send(msgspec.json.encode(Forked()))
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, 3)
+        if not message:
+            os._exit(0)  # the agent has ended; letting go of what is frozen would take longer and say more
+        fork = msgspec.json.decode(message, type=Fork)
+        refusal = import_error or _obstacle()
+        if fork.script and not refusal:
+            refusal = inputs.find_conflict(_find_import_directory(fork), fork.environ_changes)
+        answer = Forked(refused=refusal)
+        if not answer.refused:
+            pid = _forked_twice(fork.name)
+            if pid == 0:
+                channel.close()
+                _become(fork, *descriptors)
+            answer = Forked(pid=pid)
+        for descriptor in descriptors:
+            os.close(descriptor)
+        channel.send(msgspec.json.encode(answer))
+
+
+def _preload(names: Sequence[str]) -> str:
+    """Import the names in order. Return the first error, or an empty string."""
+    for name in names:
+        try:
+            pkgutil.resolve_name(name)
+        except Exception as error:  # noqa: BLE001 - the rank repeats the import and reports the traceback
+            return f"{name} could not be preloaded: {error!r:.500}"
+    # Every rank would inherit buffered output and print it again.
+    sys.stdout.flush()
+    return ""
+
+
+def _stop_thread_pools() -> None:
+    """Fork once, so that only threads that are unsafe to fork remain.
+
+    OpenBLAS starts a pool when numpy is imported, stops it before a fork and restarts it at full size on demand.
+    """
+    child = os.fork()
+    if child == 0:
+        os._exit(0)
+    os.waitpid(child, 0)
+
+
+def _find_import_directory(fork: Fork) -> str:
+    """Return the directory that Python would put first on `sys.path`."""
+    return str(Path(fork.script).resolve().parent if fork.script else Path.cwd())
+
+
+def _obstacle() -> str:
+    tasks = len(os.listdir("/proc/self/task"))  # noqa: PTH208 - names alone
+    if tasks != 1:
+        return f"the fork server has {tasks} threads"
+    torch = sys.modules.get("torch")
+    if torch is not None and torch.cuda.is_initialized():
+        return "the fork server has an accelerator context"
+    return ""
+
+
+def _forked_twice(name: str) -> int:
+    """The process id of a grandchild, whose parent has ended: it is the agent's child, who reaps it. 0 in itself.
+
+    It has its name, and the process group by which it is asked to stop, before anybody is told of it.
+    """
+    reader, writer = os.pipe()
+    child = os.fork()
+    if child:
+        os.close(writer)
+        with os.fdopen(reader, "rb") as stream:
+            text = stream.read()
+        os.waitpid(child, 0)
+        return int(text)
+    os.close(reader)
+    if os.fork():
+        os._exit(0)
+    _name(name)
+    os.setsid()
+    os.write(writer, str(os.getpid()).encode())
+    os.close(writer)
+    return 0
+
+
+def _become(fork: Fork, output: int, leave: int, listener: int | None = None) -> NoReturn:
+    """The rank: a process as exec would have made it, but with its modules."""
+    if not os.read(leave, 1):
+        os._exit(0)
+    os.close(leave)
+    with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - a descriptor is what is wanted
+        os.dup2(nothing.fileno(), 0)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    os.close(output)
+    # Variables that the preloaded modules have set must survive.
+    for name, value in fork.environ_changes.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    if listener is not None:
+        os.environ[rank_env.LISTENER] = str(listener)
+    _reseed_generators()
+    # At its end what was frozen is let go as after exec: bindings complain of what is not, on dozens of lines.
+    atexit.register(gc.unfreeze)
+    ptrace.allow()
+    flight_recorder.answer(os.environ)
+    fault_injection.arm(os.environ)
+    torch = sys.modules.get("torch")
+    if torch is not None and fork.threads is not None:
+        torch.set_num_threads(fork.threads)
+    sys.argv = [fork.script or fork.module, *fork.arguments]
+    sys.orig_argv = list(fork.command)
+    if not sys.flags.safe_path:
+        sys.path.insert(0, _find_import_directory(fork))
+    try:
+        if fork.module:
+            runpy.run_module(fork.module, run_name="__main__", alter_sys=True)
+        else:
+            _run(fork.script)
+    except SystemExit:
+        raise
+    except BaseException as error:  # noqa: BLE001 - said as python says it
+        trace = _below_ours(error.__traceback__)
+        sys.excepthook(type(error), error.with_traceback(trace), trace)
+        sys.exit(1)
+    sys.exit(0)
+
+
+def _run(script: str) -> None:
+    """As python does it: its module stays. Threads and exit handlers outlive the last line, and may pickle what it defines."""
+    script = os.path.abspath(script)  # noqa: PTH100 - it may change its folder
+    main = types.ModuleType("__main__")
+    main.__loader__ = SourceFileLoader("__main__", script)
+    main.__dict__.update(__file__=script, __builtins__=builtins, __cached__=None, __annotations__={})
+    sys.modules["__main__"] = main
+    with io.open_code(script) as source:
+        code = compile(source.read(), script, "exec")
+    exec(code, main.__dict__)
+
+
+def _name(name: str) -> None:
+    with open("/proc/self/comm", "w") as comm:  # noqa: PTH123
+        comm.write(name[:15])
+
+
+def _reseed_generators() -> None:
+    """Seed the global generators from system entropy, as in a new process. Python reseeds `random` by itself."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        # Device generators do not exist yet. torch.seed() would give all of them the same seed.
+        torch.default_generator.seed()
+
+
+def _below_ours(trace: TracebackType | None) -> TracebackType | None:
+    while trace is not None and trace.tb_frame.f_code.co_filename in OWN_FRAMES:
+        trace = trace.tb_next
+    return trace

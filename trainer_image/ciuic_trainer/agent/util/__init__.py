@@ -1,0 +1,1 @@
+"""Utilities shared by all parts of the agent."""

@@ -1,0 +1,1 @@
+"""Checkpoint formats, the memory tier, the storage layout and resharding. Does not import torch."""

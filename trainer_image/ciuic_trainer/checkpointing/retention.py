@@ -1,0 +1,73 @@
+"""The retention policy, as pure functions that select which checkpoints to delete from S3.
+
+In all functions, `tip` is the attempt whose lineage is current and `attempts` are the known links of that lineage.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from ciuic_api.wire.lineage import Attempt, CheckpointId, chain, counts, on_lineage
+from ciuic_api.wire.messages import Keep
+
+MIN_RECENT_CHECKPOINTS = 2
+"""At least this many are retained, so that a fallback exists if the newest checkpoint is damaged."""
+
+
+def find_expired(
+    committed: Iterable[CheckpointId],
+    tip: int,
+    attempts: Sequence[Attempt],
+    keep: Keep,
+    best: CheckpointId | None = None,
+) -> list[CheckpointId]:
+    """Return the checkpoints on the lineage that `keep` no longer retains, oldest first.
+
+    The best checkpoint and those that an attempt was restored from never expire.
+    """
+    newest_first = on_lineage(committed, tip, attempts)
+    retained = {best, *(attempt.restored for attempt in attempts), *_find_milestones(newest_first, keep.every_steps)}
+    older = newest_first[_count_recent(keep) :]
+    return [checkpoint for checkpoint in reversed(older) if checkpoint not in retained]
+
+
+def find_incomplete(
+    with_shards: Iterable[CheckpointId],
+    committed: Iterable[CheckpointId],
+    tip: int,
+    attempts: Sequence[Attempt],
+    keep: Keep,
+) -> list[CheckpointId]:
+    """Return old checkpoints on the lineage that have shards but no manifest, oldest first.
+
+    An interrupted upload or deletion leaves these behind. Recent ones are excluded because they may still be committed.
+    """
+    uncommitted = on_lineage(set(with_shards).difference(committed), tip, attempts)
+    recent = on_lineage(committed, tip, attempts)[: _count_recent(keep)]
+    return [checkpoint for checkpoint in reversed(uncommitted) if recent and checkpoint < min(recent)]
+
+
+def find_abandoned(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
+    """Return the checkpoints that attempts before `tip` wrote on abandoned branches, oldest first.
+
+    The result is empty if a link of the lineage is missing, because an ancestor could then look abandoned.
+    """
+    links = chain(tip, attempts)
+    if not links or links[0].restored is not None:
+        return []
+    restored = {attempt.restored for attempt in attempts}
+    return sorted(
+        checkpoint
+        for checkpoint in checkpoints
+        if checkpoint.attempt < tip and checkpoint not in restored and not counts(checkpoint, tip, attempts)
+    )
+
+
+def _count_recent(keep: Keep) -> int:
+    return max(keep.last, MIN_RECENT_CHECKPOINTS)
+
+
+def _find_milestones(newest_first: Sequence[CheckpointId], every_steps: int) -> set[CheckpointId]:
+    """Return the first checkpoint at or after each multiple of `every_steps`, as the exact step may have been skipped."""
+    if not every_steps:
+        return set()
+    firsts = {checkpoint.step // every_steps: checkpoint for checkpoint in newest_first}
+    return {checkpoint for multiple, checkpoint in firsts.items() if multiple > 0}

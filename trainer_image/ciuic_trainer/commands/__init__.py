@@ -1,0 +1,1 @@
+"""Offline commands that tokenize data, import checkpoints and export models."""

@@ -1,0 +1,149 @@
+"""`ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB FOLDER`: a checkpoint as a model that others can load.
+
+Reads a run's newest checkpoint, or the one that is named, and writes FOLDER for transformers' from_pretrained. Needs no
+accelerator, a disk that has 4 bytes for each parameter beside the result, and memory for the largest parameter.
+Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+"""
+
+import argparse
+import mmap
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from tqdm import tqdm
+
+from ciuic_api.training.compatibility import parse_key
+from ciuic_api.training.model import Model, Routing
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.manifest import Manifest
+from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse
+from ciuic_trainer.storage.s3 import StoreError
+
+from .consolidate import Weights
+from .download import chosen, download, read_run_metadata
+from .errors import ExportError
+from .hf_writer import has_single_experts, write_config, write_tokenizer, write_weights
+from .run_options import add_run_options, config_of_weights, open_run
+
+DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Of the command, when none are given."""
+    options = _options(arguments)
+    try:
+        export(options)
+    except (ExportError, StoreError, ShardFormatError) as error:
+        sys.exit(f"error: {error}")
+
+
+def export(options: argparse.Namespace) -> None:
+    """Raises ExportError and StoreError; what was begun is removed then."""
+    folder: Path = options.folder
+    if folder.exists():
+        raise ExportError(f"{folder} exists; name a folder that does not")
+    run = open_run(options, world_size=1, contract="")
+    manifest = chosen(run, options.checkpoint)
+    model = read_model(manifest)
+    metadata = read_run_metadata(run, manifest)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    made = Path(tempfile.mkdtemp(prefix=f".{folder.name}-", dir=folder.parent))
+    try:
+        end_token = (
+            None if options.no_tokenizer else write_tokenizer(made, options.data or Path(metadata.data_paths[0]))
+        )
+        with tempfile.TemporaryDirectory(dir=made) as scratch:
+            file = Path(scratch) / "parameters"
+            download(run, manifest, file, lambda size_bytes: _bar("download", size_bytes))
+            shard = _open(file)
+            weights = Weights(shard)
+            dtype = DTYPES[options.dtype]
+            with _bar("write", weights.parameters() * dtype.itemsize) as bar:
+                tensors = weights.each(dtype, single_experts=has_single_experts(model))
+                written = write_weights(made, tensors, bar.update)
+            began_with = config_of_weights(options, model.pretrained, Path(scratch))
+            write_config(made, model, metadata.sequence_length, began_with, dtype, end_token)
+        made.chmod(0o755)
+        made.rename(folder)
+    except BaseException:
+        shutil.rmtree(made, ignore_errors=True)
+        raise
+    parameters = weights.parameters()
+    print(
+        f"{folder}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {options.dtype}"
+    )
+
+
+def read_model(manifest: Manifest) -> Model:
+    """Return the model that the checkpoint's compatibility key describes. Raises ExportError."""
+    try:
+        return _decode_model(parse_key(manifest.contract)["model"])
+    except (ValueError, KeyError) as error:
+        raise ExportError(
+            f"checkpoint {manifest.checkpoint} was not written by this version of the built-in trainer: {error}"
+        ) from error
+
+
+def _decode_model(stored: dict[str, Any]) -> Model:
+    if "config" in stored:
+        return Model(config=stored["config"], pretrained=stored.get("pretrained"))
+    return Model(
+        vocabulary_size=stored["vocab_size"],
+        hidden_size=stored["hidden_size"],
+        dense_size=stored["intermediate_size"],
+        expert_size=stored["moe_intermediate_size"],
+        layers=stored["num_hidden_layers"],
+        attention_heads=stored["num_attention_heads"],
+        shared_experts=stored["n_shared_experts"],
+        routed_experts=stored["n_routed_experts"],
+        experts_per_token=stored["num_experts_per_tok"],
+        expert_groups=stored["n_group"],
+        top_groups=stored["topk_group"],
+        routed_scale=stored["routed_scaling_factor"],
+        dense_layers=stored["first_k_dense_replace"],
+        query_rank=stored["q_lora_rank"] or 0,
+        key_value_rank=stored["kv_lora_rank"],
+        query_rope_size=stored["qk_rope_head_dim"],
+        query_nope_size=stored["qk_nope_head_dim"],
+        value_size=stored["v_head_dim"],
+        routing=Routing(stored["scoring_func"].capitalize()),
+        pretrained=stored.get("pretrained"),
+    )
+
+
+def _open(file: Path) -> Shard:
+    with file.open("rb") as opened:
+        return parse(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
+
+
+def _bar(what: str, size_bytes: int) -> "tqdm[None]":
+    return tqdm(desc=f"{what:>9}", total=size_bytes, unit="B", unit_scale=True)
+
+
+def _checkpoint(text: str) -> CheckpointId:
+    checkpoint = CheckpointId.parse(text)
+    if checkpoint is None:
+        raise argparse.ArgumentTypeError(f"{text!r} names no checkpoint; write STEP.aATTEMPT, as in 1000.a1")
+    return checkpoint
+
+
+def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="ciuic-export", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add_run_options(parser)
+    parser.add_argument("folder", type=Path, metavar="FOLDER", help="is made; must not exist")
+    parser.add_argument("--checkpoint", type=_checkpoint, metavar="STEP.aATTEMPT", help="default: the newest")
+    parser.add_argument("--dtype", choices=DTYPES, default="bf16", help="of the weights (default: bf16)")
+    parser.add_argument("--data", type=Path, help="folder with tokenizer.json (default: the job's training.data.path)")
+    parser.add_argument("--no-tokenizer", action="store_true", help="write the model alone")
+    return parser.parse_args(arguments)
+
+
+if __name__ == "__main__":
+    main()

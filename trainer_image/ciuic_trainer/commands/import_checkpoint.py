@@ -1,0 +1,179 @@
+"""`ciuic-import FOLDER JOB.yaml s3://BUCKET/PATH/NAMESPACE/JOB`: a DeepSpeed ZeRO checkpoint as the start of a run.
+
+FOLDER is what engine.save_checkpoint wrote; JOB.yaml is the DeepSeekJob that is to go on from it, with any number of
+ranks. Weights, moments, buffers and the number of steps are taken over; the data is read from its beginning. The files
+are pickles, which can run code when they are read: import only what you trust. One rank's part is in memory at a time.
+"""
+
+import argparse
+import mmap
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+import pydantic
+import torch
+
+from ciuic_api import KIND
+from ciuic_api.schema import without_nulls
+from ciuic_api.spec.loader import documents
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_trainer.checkpointing.layout import Layout, places
+from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
+from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.resharding import PARTITIONED
+from ciuic_trainer.checkpointing.shard_format import RunMetadata, ShardIdentity, layout
+from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.storage.s3 import StoreError
+from ciuic_trainer.train.base.errors import TrainerError
+from ciuic_trainer.train.checkpoints.digest import Piece, digest
+from ciuic_trainer.train.checkpoints.state import Snapshot, TrainState
+from ciuic_trainer.train.data.dataset import read_manifest
+from ciuic_trainer.train.engine.adapter import get_scaler_state
+from ciuic_trainer.train.model.build import build_model, transformers_config
+
+from .deepspeed_reader import DeepSpeedCheckpoint
+from .errors import ExportError
+from .run_options import add_run_options, open_run
+
+ATTEMPT = 1
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(
+        prog="ciuic-import", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path, metavar="FOLDER", help="with `latest` and a folder for each tag")
+    parser.add_argument("job", type=Path, metavar="JOB.yaml")
+    add_run_options(parser)
+    parser.add_argument("--tag", help="default: what `latest` names")
+    parser.add_argument(
+        "--data", type=Path, action="append", help="where the job's data lies here, if elsewhere; once for each source"
+    )
+    options = parser.parse_args(arguments)
+    try:
+        checkpoint, world_size = take_over(options)
+    except (ExportError, StoreError, TrainerError) as error:
+        sys.exit(f"error: {error}")
+    print(
+        f"{options.run}: checkpoint {checkpoint}, of {world_size} ranks; apply {options.job} and it goes on from there"
+    )
+
+
+def take_over(options: argparse.Namespace) -> tuple[CheckpointId, int]:
+    training = _training(options.job)
+    if training.sequence_length == "auto":
+        raise ExportError("training.sequenceLength is auto, and the checkpoint does not say it; write it as a number")
+    paths = [source.path for source in training.data.all_sources()]
+    if not options.data and (away := next((path for path in paths if path.startswith("s3://")), None)):
+        raise ExportError(f"the job's data is in {away}; give --data, a folder here with the manifest.json from there")
+    sources = options.data or [Path(path) for path in paths]
+    data = " ".join(read_manifest(source).digest() for source in sources)
+    saved = DeepSpeedCheckpoint(_tagged(options.folder, options.tag))
+    _require_model(saved.layout, training)
+    fits = contract(training)
+    run = open_run(options, world_size=saved.world_size, contract=fits)
+    if run.attempts() or run.checkpoints():
+        raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
+    checkpoint = CheckpointId(saved.steps, ATTEMPT)
+    metadata = RunMetadata(
+        compatibility_key=fits, data_digest=data, sequence_length=training.tokens_of_sample(), data_paths=tuple(paths)
+    )
+    for rank in range(saved.world_size):
+        identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
+        _upload(run, _shard(saved, rank, metadata), identity)
+    run.commit(checkpoint, [Attempt(attempt=ATTEMPT)])
+    return checkpoint, saved.world_size
+
+
+def _training(job: Path) -> Training:
+    try:
+        found = next(one for one in documents(job.read_text(encoding="utf-8")) if one.get("kind", KIND) == KIND)
+        return Training.model_validate(without_nulls(found["spec"]["training"]))
+    except pydantic.ValidationError as error:
+        first = error.errors()[0]
+        field = ".".join(str(part) for part in ("spec.training", *first["loc"]))
+        raise ExportError(
+            f"{job}: {field} is {first['input']!r}: {first['msg'].removeprefix('Value error, ')}"
+        ) from error
+    except OSError as error:
+        raise ExportError(f"{job} cannot be read: {error.strerror}") from error
+    except (ValueError, LookupError, TypeError, AttributeError, StopIteration) as error:
+        raise ExportError(f"{job} holds no DeepSeekJob with a spec.training") from error
+
+
+def _tagged(folder: Path, tag: str | None) -> Path:
+    try:
+        return folder / (tag or (folder / "latest").read_text().strip())
+    except OSError as error:
+        raise ExportError(f"{folder} has no file `latest`; name a folder inside it with --tag") from error
+
+
+def _require_model(groups: Layout, training: Training) -> None:
+    with torch.device("meta"):
+        model = build_model(transformers_config(training.model, training.tokens_of_sample()))
+    ours = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
+    theirs = {name: shape for group in groups for name, shape in group}
+    if differing := sorted(name for name in {*ours, *theirs} if ours.get(name) != theirs.get(name)):
+        name = differing[0]
+        raise ExportError(
+            f"training.model has another {name} ({ours.get(name, 'none')}, the checkpoint {theirs.get(name, 'none')}) and"
+            f" {len(differing) - 1} more differences; correct training.model, or import a checkpoint that has the whole model,"
+            " without tensor or expert parallelism"
+        )
+
+
+def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snapshot:
+    """What the trainer would have saved of this rank."""
+    tensors, scaler = saved.tensors(rank), saved.loss_scaler()
+    state = {
+        "run": msgspec.to_builtins(metadata),
+        "train": msgspec.to_builtins(TrainState(step=saved.steps, skipped_steps=saved.skipped_steps)),
+        "engine": {
+            "global_steps": saved.steps,
+            "global_samples": saved.samples,
+            "micro_steps": saved.steps,
+            "skipped_steps": saved.skipped_steps,
+        },
+        "optimizer_step": saved.optimizer_step(),
+        "loss_scale": get_scaler_state(scaler) if scaler else {},
+        "layout": saved.layout,
+        "rng": None,
+        "digests": _digests(tensors, saved.layout, rank, saved.world_size),
+    }
+    return Snapshot(tensors, state)
+
+
+def _digests(tensors: Mapping[str, torch.Tensor], groups: Layout, rank: int, world_size: int) -> dict[str, int]:
+    pieces: list[list[Piece]] = [[] for _ in groups]
+    for place in places(groups, world_size):
+        held = place.real(rank)
+        pieces[place.group].append(Piece(place.parameter, place.offset, held.start, len(held)))
+    return {
+        kind: sum(digest(tensors[f"{kind}.{number}"], group) for number, group in enumerate(pieces)) % 2**64
+        for kind in PARTITIONED
+    }
+
+
+def _upload(run: RunStore, shard: Snapshot, identity: ShardIdentity) -> None:
+    with tempfile.TemporaryFile() as file:
+        for chunk in layout(identity, shard.specs(), shard.state).chunks(shard.data):
+            file.write(chunk)
+        file.flush()
+        payload = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        record = ShardRecord(
+            rank=identity.rank,
+            world_size=identity.world_size,
+            checkpoint=identity.checkpoint,
+            size_bytes=payload.nbytes,
+            crc32s=checksums(payload),
+        )
+        run.put_shard(record, Window(payload))
+
+
+if __name__ == "__main__":
+    main()

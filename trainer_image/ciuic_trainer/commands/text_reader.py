@@ -1,0 +1,62 @@
+"""Documents out of text files and JSON lines, one at a time. Used by tokenize.py."""
+
+import itertools
+import json
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TextIO
+
+from ciuic_trainer.train.base.errors import ConfigurationError
+
+JSON_LINES = (".jsonl", ".ndjson", ".json")
+
+
+def documents(
+    files: Sequence[Path], lines: int, field: str, read: Callable[[int], object] = lambda size: None
+) -> Iterator[str]:
+    """Of a plain text each `lines` lines are a document; of JSON lines each `field`, which is a text. Others are refused.
+
+    `read` is told of characters as they are read.
+    """
+    for file in files:
+        try:
+            with file.open(encoding="utf-8-sig") as opened:
+                is_json = file.suffix.lower() in JSON_LINES
+                found = _fields(opened, file, field) if is_json else _pieces(opened, lines)
+                for document in found:
+                    read(len(document))
+                    yield document
+        except OSError as error:
+            raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
+        except UnicodeDecodeError as error:
+            raise ConfigurationError(f"{file} is no UTF-8 text; convert it first") from error
+
+
+def _pieces(opened: TextIO, lines: int) -> Iterator[str]:
+    while document := "".join(itertools.islice(opened, lines)):
+        yield document
+
+
+def _fields(opened: TextIO, file: Path, field: str) -> Iterator[str]:
+    for number, line in enumerate(opened, 1):
+        if not line.strip():
+            continue
+        if number == 1 and line.startswith("["):
+            raise ConfigurationError(f"{file} is one JSON array; write each of its objects on a line of its own")
+        try:
+            document = json.loads(line)[field]
+        except ValueError as error:
+            raise ConfigurationError(f"{file} line {number} is no JSON: {error}") from error
+        except (KeyError, TypeError):
+            raise ConfigurationError(
+                f"{file} line {number} has no field {field!r}; name the one that holds the text with --field"
+            ) from None
+        if not isinstance(document, str):
+            raise ConfigurationError(f"{file} line {number}: {field!r} is no text but {type(document).__name__}")
+        try:
+            document.encode()
+        except UnicodeEncodeError as error:
+            raise ConfigurationError(
+                f"{file} line {number}: {field!r} holds half a character: {error.reason}"
+            ) from error
+        yield document

@@ -1,0 +1,1 @@
+"""Communication between the agent and the rank processes in its pod."""

@@ -1,0 +1,185 @@
+"""A rank that lets itself be hurt on purpose, where the chart allows it. Asked by `ciuic_trainer.chaos` in the same pod.
+
+The agent writes into a file which process the rank is: what befalls it from outside needs no more. The rank listens for
+a signal, says so with a second file, and reads from a third one what is wanted when the signal comes. It happens where the
+rank's own code is at that moment, as a mistake of its own would.
+"""
+
+import ctypes
+import gc
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ciuic_api.chaos import Chaos
+from ciuic_trainer.system import cgroup_memory
+
+ENV = "CIUIC_CHAOS_FILE"
+SIGNAL = int(signal.SIGRTMAX) - 5
+ARMED_SECONDS = 5.0
+STOP_AGAIN_AND_AGAIN = """
+import contextlib, os, signal, sys, time
+rank = int(sys.argv[1])
+with contextlib.suppress(ProcessLookupError):
+    while os.getppid() == rank:
+        os.kill(rank, signal.SIGSTOP)
+        time.sleep(0.004)
+        os.kill(rank, signal.SIGCONT)
+        time.sleep(0.001)
+"""
+"""A process of its own holds up whatever the rank does, native code too, and each step: they take longer than that."""
+FROM_OUTSIDE = {
+    Chaos.KILL: signal.SIGKILL,
+    Chaos.SEGFAULT: signal.SIGSEGV,
+    Chaos.STOP: signal.SIGSTOP,
+}
+
+
+def file_of(attempt: Path, rank: int) -> Path:
+    """In the agent's folder of an attempt."""
+    return attempt / f"chaos-{rank:05d}"
+
+
+class ChaosError(RuntimeError):
+    """What `error` raises in a rank."""
+
+
+class NotArmedError(RuntimeError):
+    """No such rank in this pod lets itself be hurt."""
+
+
+def announce(environ: Mapping[str, str], pid: int | None) -> None:
+    """The agent's side: the rank with this environment is this process."""
+    if ENV in environ and pid is not None:
+        Path(environ[ENV]).write_text(str(pid))
+
+
+def arm(environ: Mapping[str, str]) -> None:
+    """From now on this process can be asked; not where the agent has named no file."""
+    if ENV not in environ:
+        return
+    file = Path(environ[ENV])
+    signal.signal(SIGNAL, lambda _signal, _frame: INFLICT[Chaos(_wanted(file).read_text())]())
+    _armed(file).touch()
+
+
+def inflict(file: Path, what: Chaos) -> int:
+    """Hurts the rank of this file; its process id. Raises NotArmedError, of a rank that never arms after some seconds."""
+    if what is Chaos.MEMORY and cgroup_memory.look().limit_bytes is None:
+        raise NotArmedError("its whole node would run out of memory; set limits.memory of the trainer container")
+    try:
+        pid = int(file.read_text())
+        if what in FROM_OUTSIDE:
+            os.kill(pid, FROM_OUTSIDE[what])
+        else:
+            _wait_for_armed(file, what)
+            _wanted(file).write_text(what)
+            os.kill(pid, SIGNAL)
+    except (FileNotFoundError, ProcessLookupError) as error:
+        raise NotArmedError("it does not run here") from error
+    return pid
+
+
+def _wait_for_armed(file: Path, what: Chaos) -> None:
+    """Running is told when the process is there, a moment before its first line."""
+    deadline = time.monotonic() + ARMED_SECONDS
+    while not _armed(file).exists():
+        if time.monotonic() > deadline:
+            outside = ", ".join(FROM_OUTSIDE)
+            raise NotArmedError(f"{what} needs a rank that the agent forks; {outside} need none")
+        time.sleep(0.05)
+
+
+def _armed(file: Path) -> Path:
+    return file.with_name(f"{file.name}.armed")
+
+
+def _wanted(file: Path) -> Path:
+    return file.with_name(f"{file.name}.wanted")
+
+
+def _raise() -> None:
+    raise ChaosError("asked for by kubectl deepseek chaos")
+
+
+def _loop() -> None:
+    while True:
+        pass
+
+
+def _take_twice() -> None:
+    lock = threading.Lock()
+    with lock, lock:
+        pass
+
+
+def _wait_with_the_interpreters_lock() -> None:
+    """For a native mutex: unlike a sleep, no signal ends that."""
+    library, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
+    library.pthread_mutex_lock(mutex)
+    library.pthread_mutex_lock(mutex)
+
+
+def _join_a_collective() -> None:
+    torch: Any = sys.modules.get("torch")
+    if torch is None or not torch.distributed.is_initialized():
+        raise ChaosError("this rank is in no process group, so it has no collective to be missed in")
+    torch.distributed.barrier()
+
+
+def _read_what_nobody_writes() -> None:
+    reads, _writes = os.pipe()
+    os.read(reads, 1)
+
+
+def _work_a_fifth_of_the_time() -> None:
+    subprocess.Popen([sys.executable, "-SEc", STOP_AGAIN_AND_AGAIN, str(os.getpid())])
+
+
+def _take_all_memory() -> None:
+    taken = []
+    while True:
+        taken.append(b"\1" * 2**24)
+
+
+def _fill_shared_memory() -> None:
+    """With a file that nobody sees and nobody closes."""
+    kept, size_bytes = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
+    for piece_bytes in (2**24, 2**12):
+        with suppress(OSError):
+            while True:
+                os.posix_fallocate(kept, size_bytes, piece_bytes)
+                size_bytes += piece_bytes
+
+
+def _lose_moments() -> None:
+    """Every optimizer with a state turns them into weights."""
+    torch: Any = sys.modules.get("torch")
+    optimizers = [one for one in gc.get_objects() if torch is not None and issubclass(type(one), torch.optim.Optimizer)]
+    states = [value for one in optimizers for state in one.state.values() for value in state.values()]
+    moments = [value for value in states if torch.is_tensor(value) and value.is_floating_point() and value.dim() > 0]
+    if not moments:
+        raise ChaosError("this rank has no optimizer that has made a step")
+    moments[0].fill_(float("nan"))
+
+
+INFLICT: Mapping[Chaos, Callable[[], object]] = {
+    Chaos.EXIT: lambda: os._exit(1),
+    Chaos.ERROR: _raise,
+    Chaos.LOOP: _loop,
+    Chaos.LOCK: _take_twice,
+    Chaos.GIL: _wait_with_the_interpreters_lock,
+    Chaos.COLLECTIVE: _join_a_collective,
+    Chaos.INPUT: _read_what_nobody_writes,
+    Chaos.SLOW: _work_a_fifth_of_the_time,
+    Chaos.MEMORY: _take_all_memory,
+    Chaos.DISK: _fill_shared_memory,
+    Chaos.NAN: _lose_moments,
+}

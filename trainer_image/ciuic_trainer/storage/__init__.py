@@ -1,0 +1,1 @@
+"""The object storage client and its credentials."""

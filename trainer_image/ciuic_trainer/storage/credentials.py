@@ -1,0 +1,65 @@
+"""With which keys the agent asks S3: those of the mounted Secret, as they are now. Used by `store`.
+
+The kubelet writes them anew when the Secret changes, so keys may be rotated, or corrected, while a job trains.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import boto3
+import botocore.session
+from botocore.credentials import CredentialProvider, Credentials, ReadOnlyCredentials
+
+from ciuic_api.wire.agent_config import STORE_KEYS_ENV
+from ciuic_trainer.system.redaction import register_secret
+
+VERSION = "..data"
+"""The link that the kubelet turns to another folder, so that all keys change at once."""
+
+
+def session() -> boto3.session.Session:
+    """Without such a Secret the keys are those that boto3 finds: of the environment, or of the pod's account."""
+    core = botocore.session.get_session()
+    if STORE_KEYS_ENV in os.environ:
+        core.get_component("credential_provider").insert_before("env", _Mount(Path(os.environ[STORE_KEYS_ENV])))
+    return boto3.session.Session(botocore_session=core)
+
+
+class _Mount(CredentialProvider):  # type: ignore[misc]
+    METHOD = "mounted-secret"
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self._folder = folder
+
+    def load(self) -> Credentials | None:
+        return _Keys(self._folder) if (self._folder / VERSION).exists() else None
+
+
+class _Keys(Credentials):  # type: ignore[misc]
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._version = (folder / VERSION).readlink()
+        self._newest = _read(folder / self._version)
+        super().__init__(*self._newest[:3], method=_Mount.METHOD)
+
+    def get_frozen_credentials(self) -> ReadOnlyCredentials:
+        """Called for each request. A Secret that is gone, or is changed again just now, leaves the keys as they were."""
+        with suppress(OSError):
+            version = (self._folder / VERSION).readlink()
+            if version != self._version:
+                self._newest, self._version = _read(self._folder / version), version
+        return self._newest
+
+
+def _read(folder: Path) -> ReadOnlyCredentials:
+    token = folder / "AWS_SESSION_TOKEN"
+    keys = ReadOnlyCredentials(
+        (folder / "AWS_ACCESS_KEY_ID").read_text().strip(),
+        (folder / "AWS_SECRET_ACCESS_KEY").read_text().strip(),
+        token.read_text().strip() if token.exists() else None,
+    )
+    for value in (keys.access_key, keys.secret_key, keys.token):
+        register_secret(value or "")
+    return keys

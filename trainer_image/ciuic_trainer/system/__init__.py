@@ -1,0 +1,1 @@
+"""Access to cgroup limits and other properties of the process environment."""

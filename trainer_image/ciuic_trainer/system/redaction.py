@@ -1,0 +1,119 @@
+"""Masking of secrets in text that leaves the pod.
+
+Secrets are registered for the whole process, and all functions are thread-safe. Always redact text before truncating it,
+because a part of a secret is not recognized.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import quote, quote_plus, unquote
+
+import msgspec
+
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS
+from ciuic_api.wire.messages import Report
+
+MASK = "***"
+MIN_SECRET_CHARACTERS = 6
+"""Shorter values are not masked. Secrets also hold settings such as `1` or `false`, which occur in ordinary text."""
+REPORT_TEXT_FIELDS = frozenset({"message", "advice", "cause", "fingerprint", "why", "line", "refused", "shortages"})
+"""These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
+
+_URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
+_URL_TOKEN = re.compile(r'https?://([^\s/:@"?]+)@')
+
+_secrets: set[str] = set()
+
+
+def register_secret(value: str) -> None:
+    """Mask `value` from now on, including its URL-encoded, JSON-escaped and `repr` forms."""
+    # Output is processed line by line, so a multi-line value such as a PEM key never appears in one piece.
+    parts = [line.strip() for line in value.splitlines()]
+    parts += [unquote(password) for password in _URL_PASSWORD.findall(value)]
+    for part in parts:
+        if len(part) >= MIN_SECRET_CHARACTERS:
+            raw = part.encode(errors="surrogateescape")
+            _secrets.update((part, json.dumps(part)[1:-1], repr(part)[1:-1]))
+            _secrets.update((quote(raw), quote(raw, safe=""), quote_plus(raw)))
+
+
+def register_environment(environ: Mapping[str, str]) -> None:
+    """Register the store credentials and all values that the operator has marked as coming from a Secret."""
+    for name, value in environ.items():
+        if name in STORE_KEYS or name.startswith(REDACT_ENV_PREFIX):
+            register_secret(value)
+
+
+def redact(text: str) -> str:
+    """Replace registered secrets and credentials in URLs with `***`."""
+    pieces = []
+    position = 0
+    for start, end in sorted(_find_secrets(text)):
+        if start >= position:
+            pieces += [text[position:start], MASK]
+        position = max(position, end)
+    return "".join(pieces) + text[position:]
+
+
+def redact_bytes(data: bytes) -> bytes:
+    """Redact UTF-8 output. Bytes that are not valid UTF-8 are preserved."""
+    return redact(data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+
+
+def split_outside_secrets(data: bytes, offset: int) -> tuple[bytes, bytes]:
+    """Split UTF-8 output at byte `offset`, or after the character or secret that contains this offset."""
+    text = data.decode(errors="surrogateescape")
+    cut = len(data[:offset].decode(errors="surrogateescape"))
+    # A password is only recognized together with the start of its URL.
+    urls = [match.span() for match in _find_url_credentials(text)]
+    for start, end in sorted([*_find_secrets(text), *urls]):
+        if start < cut < end:
+            cut = end
+    head = text[:cut].encode(errors="surrogateescape")
+    return head, data[len(head) :]
+
+
+def redact_document(value: Any) -> Any:
+    """Return a copy of a JSON-like value with all strings redacted, except for dictionary keys."""
+    if isinstance(value, str):
+        return redact(value)
+    if isinstance(value, dict):
+        return {key: redact_document(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [redact_document(item) for item in value]
+    return value
+
+
+def redact_report(report: Report) -> Report:
+    """Return a copy of `report` with its free-text fields redacted."""
+    redacted: Report = _redact_field("", report)
+    return redacted
+
+
+def _redact_field(name: str, value: Any) -> Any:
+    if isinstance(value, msgspec.Struct):
+        fields = {field: _redact_field(field, getattr(value, field)) for field in value.__struct_fields__}
+        return msgspec.structs.replace(value, **fields)
+    # Compare exact types, so that enum members and named tuples stay as they are.
+    if type(value) is tuple:
+        return tuple(_redact_field(name, item) for item in value)
+    if type(value) is str and name in REPORT_TEXT_FIELDS:
+        return redact(value)
+    return value
+
+
+def _find_secrets(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each range to mask. The ranges are unordered and may overlap."""
+    for secret in _secrets.copy():  # another thread may register a rotated key
+        start = text.find(secret)
+        while start >= 0:
+            yield start, start + len(secret)
+            start = text.find(secret, start + 1)
+    for match in _find_url_credentials(text):
+        yield match.span(1)
+
+
+def _find_url_credentials(text: str) -> list[re.Match[str]]:
+    return [*_URL_PASSWORD.finditer(text), *_URL_TOKEN.finditer(text)]

@@ -1,0 +1,156 @@
+"""Watches the numbers of the training: finds out why a step was bad, says it, and keeps what follows from it.
+
+Called by the loop after every step. All ranks see the same loss, norm and verdict, so all ask the same questions together.
+What is decided, guards.py decides.
+"""
+
+import torch
+import torch.distributed
+
+from ciuic_api.wire.messages import RemarkReason, Rollback
+from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.train.base.errors import DivergedError, TrainerError
+from ciuic_trainer.train.checkpoints.state import TrainState
+from ciuic_trainer.train.data.sampler import SampleOrder
+from ciuic_trainer.train.engine.nonfinite import first_bad_output, first_bad_weight
+from ciuic_trainer.train.metrics.log import Log
+from ciuic_trainer.train.optim.guards import (
+    BAD_MICRO_BATCHES,
+    BLACKLIST_LIMIT,
+    DAMAGED_STEPS,
+    RECENT_STEPS,
+    SKIPS_ALLOWED,
+    GuardState,
+    Start,
+    Verdict,
+    after,
+    back,
+    bad_rows,
+    is_usual,
+    judge,
+    with_other_data,
+)
+from ciuic_trainer.train.optim.reduce_on_plateau import measured_anew
+
+from .step import Stepper, StepResult
+
+
+class Watch:
+    def __init__(self, stepper: Stepper, sender: Sender, log: Log) -> None:
+        self._stepper = stepper
+        self._config = stepper.training.guards
+        self._sender = sender
+        self._log = log
+
+    def judge(self, state: GuardState, loss: float, norm: float) -> Verdict:
+        return judge(self._config, state, loss, norm)
+
+    def after(self, train: TrainState, order: SampleOrder, cursor: int, result: StepResult) -> GuardState:
+        """`train.step` has been made, over the samples from `cursor` on. Raises DivergedError where it can not go on."""
+        before, where = train.guard, ""
+        bad_samples: dict[int, int] = {}
+        if not result.verdict.finite:
+            if weight := first_bad_weight(self._stepper.engine.module, self._stepper.device.torch):
+                why = f"step {train.step}: the weights of {weight} are not finite"
+                raise self._diverged(train, why, before.newest)
+            bad_samples, where = self._cause(order, cursor, result)
+        state = after(
+            self._config,
+            before,
+            train.step,
+            cursor,
+            result.verdict,
+            result.loss,
+            result.gradient_norm,
+            bad_samples,
+            micro_steps=len(result.micro_losses),
+        )
+        if result.verdict.bad:
+            self._say_skipped(train.step, result, where, list(bad_samples))
+        if state.rate_factor != before.rate_factor:
+            self._say_rate(train.step, before.rate_factor, state.rate_factor)
+        env = self._stepper.env
+        if env.world_size > 1 and (state.bad_rank, state.bad_rank_steps) == (env.rank, DAMAGED_STEPS):
+            raise TrainerError(
+                f"step {train.step}: for {DAMAGED_STEPS} steps this rank alone has had losses that are not finite: its device"
+                " computes wrong"
+            )
+        if state.damaged_in_a_row > SKIPS_ALLOWED and result.verdict.finite:
+            again = self._stepper.loss_again(order, state.innocent.place, state.innocent.micro_steps)
+            if is_usual(self._config, state, again):
+                self._log.say(
+                    f"step {train.step}: the loss stays at {result.loss:.6g}, but that of earlier samples is {again:.6g} as before:"
+                    " the data have changed and not the model"
+                )
+                train.annealing = measured_anew(train.annealing)
+                return with_other_data(state)
+        if state.damaged_in_a_row > SKIPS_ALLOWED:
+            why = (
+                f"steps {train.step - SKIPS_ALLOWED} to {train.step} were bad in a row, the last with {result.verdict}, loss"
+                f" {result.loss:.6g}" + (f", first bad value in {where}" if where else "")
+            )
+            raise self._diverged(train, why, state.suspect)
+        most = max(BLACKLIST_LIMIT, BAD_MICRO_BATCHES * max(self._stepper.shares))  # a bad sample takes others with it
+        if len(state.blacklist) > most:
+            why = f"step {train.step}: more than {most} samples make losses that are not finite; look at the data"
+            raise DivergedError(why, Rollback(why=why))
+        return state
+
+    def _diverged(self, train: TrainState, why: str, since: Start) -> DivergedError:
+        env = self._stepper.env
+        restored = env.restore.step if env.restore is not None else 0
+        again = bool(env.skips) and train.step - restored <= RECENT_STEPS
+        return DivergedError(why, back(since, train.consumed_samples, why, restored if again else None))
+
+    def _cause(self, order: SampleOrder, cursor: int, result: StepResult) -> tuple[dict[int, int], str]:
+        """The samples that are to blame, if they are, with the rank that had each, and where the first bad value is."""
+        stepper = self._stepper
+        finite = result.micro_losses.isfinite().to(torch.uint8)
+        ranks = [torch.empty_like(finite) for _ in range(stepper.env.world_size)]
+        torch.distributed.all_gather(ranks, finite)
+        rows = [(rank, micro) for rank, flags in enumerate(ranks) for micro in range(len(flags))]
+        wrong = [rows[number] for number in bad_rows([bool(flag) for flags in ranks for flag in flags])]
+        samples = {
+            order.sample(stepper.first_place(cursor, micro_step, rank) + n): rank
+            for rank, micro_step in wrong
+            for n in range(stepper.shares[rank])
+        }
+        if result.verdict is Verdict.GRADIENT_NOT_FINITE:
+            scale = stepper.engine.loss_scale
+            scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
+            return samples, f"the gradient of {result.bad_gradient}{scaled}"
+        tokens = stepper.device.take(stepper.tokens(order, cursor, int(finite.argmin())))
+        return samples, first_bad_output(stepper.engine, tokens, stepper.device.torch) or "the loss itself"
+
+    def _say_skipped(self, step: int, result: StepResult, where: str, bad_samples: list[int]) -> None:
+        self._log.record(
+            "guard",
+            step=step,
+            verdict=result.verdict.value,
+            loss=result.loss,
+            gradient_norm=result.gradient_norm,
+            first_bad=where or None,
+            blacklisted=bad_samples,
+        )
+        self._say(
+            RemarkReason.STEP_SKIPPED,
+            f"step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
+            f" {result.gradient_norm:.6g}"
+            + (f", first bad value in {where}" if where else "")
+            + (f"; samples {bad_samples} will not be used again" if bad_samples else ""),
+        )
+
+    def _say_rate(self, step: int, before: float, now: float) -> None:
+        self._log.record("guard-rate", step=step, factor=now)
+        if now < before:
+            self._say(
+                RemarkReason.LEARNING_RATE_LOWERED,
+                f"step {step}: bad steps repeat, the learning rate is now {now:g} of the plan",
+            )
+        else:
+            self._say("LearningRateRaised", f"step {step}: no bad steps lately, the rate is now {now:g} of the plan")
+
+    def _say(self, reason: str, message: str) -> None:
+        if self._stepper.env.local_rank == 0:
+            self._sender.send(Record(self._stepper.env.rank, reason, message))
+        self._log.say(message)

@@ -1,0 +1,24 @@
+"""What `auto` stands for on these devices, and whether the training fits into them. Called by the loop."""
+
+from collections.abc import Sequence
+
+from ciuic_api.training.memory_estimate import fitted, problem
+from ciuic_api.training.spec import Training
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.device import Device, room
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.checkpoints.async_writer import read_run_metadata
+from ciuic_trainer.train.data.dataset import Split, TokenFiles, longest_sample
+
+
+def fit(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device: Device) -> Training:
+    """All ranks call it together, and get the same. Raises ConfigurationError where there is too little memory."""
+    available = room(device, env)
+    if training.sequence_length == "auto" and env.restore is not None:  # samples of another length are others
+        kept = read_run_metadata(env, env.restore).sequence_length
+        training = training.model_copy(update={"sequence_length": kept})
+    splits = list(Split) if training.eval.every_steps else [Split.TRAIN]
+    training = fitted(training, env.world_size, available, longest_sample(sources, splits))
+    if sentence := problem(training, env.world_size, available):
+        raise ConfigurationError(sentence)
+    return training

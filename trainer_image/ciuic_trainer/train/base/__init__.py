@@ -1,0 +1,1 @@
+"""Device setup and error types shared by all parts of the trainer."""

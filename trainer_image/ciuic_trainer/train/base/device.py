@@ -1,0 +1,156 @@
+"""The accelerator of this rank by its row of the vendor table: device, process group, seeds, threads. Used by the loop.
+
+Nothing of a vendor is imported before its row says so.
+"""
+
+import importlib
+import os
+import random
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed
+import torch.utils.deterministic
+
+from ciuic_api.accelerators import VENDORS, Vendor, row_of
+from ciuic_api.training.memory_estimate import Room
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.system import cgroup_memory
+from ciuic_trainer.system.cgroup_cpu import cpus
+
+from .errors import ConfigurationError
+
+COLLECTIVE_TIMEOUT = timedelta(hours=3)
+"""The watchdog judges hangs before, at the latest after three times half an hour; this only ends a rank that has met the others,
+and that nobody watches."""
+
+
+@dataclass(frozen=True)
+class Device:
+    torch: torch.device
+    module: Any
+    """torch.cpu, torch.cuda, torch.npu ..."""
+    backend: str
+
+    @property
+    def is_cpu(self) -> bool:
+        return self.torch.type == "cpu"
+
+    @property
+    def has_bf16(self) -> bool:
+        """In hardware: on a CPU, and on NVIDIA's before Ampere, it works and is slow."""
+        if self.torch.type == "cuda":
+            return tuple(self.module.get_device_capability(self.torch)) >= BF16_CAPABILITY
+        return not self.is_cpu and bool(getattr(self.module, "is_bf16_supported", lambda: True)())
+
+    @property
+    def has_fp16(self) -> bool:
+        """Every accelerator has; a CPU may."""
+        return not self.is_cpu or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
+
+    @property
+    def has_fp8(self) -> bool:
+        """In hardware: NVIDIA's Ada, Hopper and what came after them."""
+        return self.torch.type == "cuda" and tuple(self.module.get_device_capability(self.torch)) >= FP8_CAPABILITY
+
+    @property
+    def is_compiled_for(self) -> bool:
+        """Where kernels are short, many small ones take longer than their work; a CPU gains less than the compiler takes."""
+        return not self.is_cpu
+
+    def take(self, tokens: Any) -> Any:
+        """From the host, without waiting until the device has computed what it was given before."""
+        return tokens if self.is_cpu else tokens.pin_memory().to(self.torch, non_blocking=True)
+
+    def empty_cache(self) -> None:
+        """Gives back what the allocator keeps of memory that is free. Called where what comes next needs blocks of other sizes, on
+        all ranks at once: one that finds no room in the middle of a step does it there, and the others wait for it."""
+        if not self.is_cpu:
+            self.module.empty_cache()
+
+
+BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
+
+
+def room(device: Device, env: RankEnv) -> Room:
+    """What every rank may use, the least of all. All ranks call it together."""
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    limit = cgroup_memory.look().limit_bytes
+    container = min(physical, limit or physical) - env.memory_tier_bytes
+    host = max(0, container) // env.local_world_size
+    least = torch.tensor([host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch)
+    torch.distributed.all_reduce(least, op=torch.distributed.ReduceOp.MIN)
+    on_host, on_device = least.tolist()
+    return Room(host=on_host, device=None if device.is_cpu else on_device)
+
+
+def vendor_of(env: RankEnv) -> Vendor:
+    try:
+        return row_of(env.accelerator)
+    except KeyError:
+        raise ConfigurationError(
+            f"accelerator {env.accelerator!r} is unknown; choose one of {', '.join(VENDORS)}"
+        ) from None
+
+
+DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}
+"""What the libraries of the vendors read when they are first used. A value that is there already stays."""
+
+
+def open_device(env: RankEnv, *, deterministic: bool) -> Device:
+    """This rank's device. Arithmetic is always deterministic where that costs little (CPU)."""
+    vendor = vendor_of(env)
+    os.environ["DS_ACCELERATOR"] = vendor.device  # DeepSpeed guesses otherwise, and warns
+    if vendor.plugin is not None:
+        importlib.import_module(vendor.plugin)
+    if deterministic or vendor.device == "cpu":
+        make_deterministic()
+    module = torch.get_device_module(vendor.device)
+    if not module.is_available():
+        raise ConfigurationError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
+    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, cpus() // env.local_world_size)))
+    if vendor.device == "cpu":
+        os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step
+        return Device(torch.device("cpu"), module, vendor.backend)
+    module.set_device(env.local_rank)
+    return Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
+
+
+def make_deterministic() -> None:
+    """The same bits from the same input. An operator that has no such form ends the attempt with its name."""
+    for name, value in DETERMINISTIC_ENV.items():
+        os.environ.setdefault(name, value)
+    torch.use_deterministic_algorithms(True)
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+    torch.backends.cudnn.benchmark = False
+
+
+def join(env: RankEnv, device: Device) -> None:
+    """The process group of all ranks. DeepSpeed makes others, and names no time for them."""
+    groups: Any = torch.distributed.distributed_c10d
+    groups.default_pg_timeout = groups.default_pg_nccl_timeout = COLLECTIVE_TIMEOUT
+    torchrun_has_one = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    store = torch.distributed.TCPStore(  # type: ignore[attr-defined]
+        env.master_addr,
+        env.master_port,
+        env.world_size,
+        is_master=env.rank == 0 and not torchrun_has_one,
+        timeout=COLLECTIVE_TIMEOUT,
+        master_listen_fd=env.listener,
+    )
+    torch.distributed.init_process_group(
+        device.backend, store=store, rank=env.rank, world_size=env.world_size, timeout=COLLECTIVE_TIMEOUT
+    )
+
+
+def seed_everything(device: Device, seed: int, epoch: int, rank: int) -> None:
+    """Called at the start of each epoch. Data order and initialisation do not depend on it."""
+    mixed = int(np.random.SeedSequence((seed, epoch, rank)).generate_state(1)[0])
+    random.seed(mixed)
+    np.random.seed(mixed)
+    torch.manual_seed(mixed)
+    if not device.is_cpu:
+        device.module.manual_seed(mixed)

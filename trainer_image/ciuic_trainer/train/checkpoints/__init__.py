@@ -1,0 +1,1 @@
+"""Saving training state to in-memory snapshots and loading it back."""

@@ -1,0 +1,96 @@
+"""When the built-in trainer keeps its state, and how it comes back. Called by the loop after every step."""
+
+import time
+from functools import partial
+
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.shard_format import RunMetadata
+from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.base.errors import DivergedError, RestoreError
+from ciuic_trainer.train.engine.adapter import Engine
+from ciuic_trainer.train.metrics.evaluate import is_better
+from ciuic_trainer.train.metrics.log import Log
+from ciuic_trainer.train.optim.guards import back
+
+from .async_writer import Copying
+from .consistency import require
+from .state import TrainState, finite, restore, snapshot
+
+
+class Checkpoints:
+    def __init__(
+        self,
+        env: RankEnv,
+        training: Training,
+        engine: Engine,
+        device: Device,
+        run: RunMetadata,
+        sender: Sender,
+        progress: ProgressWriter,
+        log: Log,
+    ) -> None:
+        self._training = training
+        self._env = env
+        self._engine = engine
+        self._device = device
+        self._run = run
+        self._sender = sender
+        self._log = log
+        self._copying = Copying(env, device.torch, sender, self._say, partial(progress.within, Phase.CHECKPOINT))
+        self._copying.prepare(snapshot(engine, TrainState(), device, run))
+
+    def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
+        """And whether the random generators came back: those of another world size do not."""
+        started = time.monotonic()
+        with self._copying.read(checkpoint) as shard:
+            train = restore(shard, self._engine, self._device, self._run)
+            has_generators = bool(shard.state["rng"])
+        if train.step != checkpoint.step:
+            raise RestoreError(f"checkpoint {checkpoint} holds the state of step {train.step}")
+        self._log.record("restore", checkpoint=str(checkpoint), milliseconds=_milliseconds(started))
+        return train, has_generators
+
+    def due(self, step: int, *, final: bool) -> bool:
+        return self._copying.due(step, final=final)
+
+    def save(self, train: TrainState, *, final: bool, stopping: bool) -> None:
+        """`final` and `stopping` as in `Copying.reserve`. The record says how long training waited, for the copy before too."""
+        started = time.monotonic()
+        if not self._copying.all(finite(self._engine)):
+            why = f"step {train.step}: parameters or moments are not finite; no checkpoint is made of them"
+            raise DivergedError(why, back(train.guard.newest, train.consumed_samples, why))
+        require(self._engine, train, self._training, self._device)
+        copy = self._copying.reserve(train.step, final=final, stopping=stopping)
+        if copy is None:
+            return
+        if copy.persist:
+            note_best(train, CheckpointId(train.step, self._env.attempt))
+        state = snapshot(self._engine, train, self._device, self._run)
+        size_bytes = self._copying.write(copy, train.step, state)
+        self._log.record(
+            "checkpoint",
+            step=train.step,
+            persist=copy.persist,
+            bytes=size_bytes,
+            milliseconds=_milliseconds(started),
+            parameters_digest=f"{state.state['digests']['parameters']:016x}",
+        )
+
+    def _say(self, step: int, reason: str, message: str) -> None:
+        self._sender.send(Record(self._env.rank, reason, f"step {step}: {message}"))
+        self._log.record("checkpoint-skipped", step=step, reason=reason)
+        self._log.say(f"step {step}: {message}")
+
+
+def note_best(train: TrainState, checkpoint: CheckpointId) -> None:
+    loss = train.eval_loss
+    if train.evaluated_at == train.step and loss is not None and is_better(loss, train.best_checkpoint_loss):
+        train.best_checkpoint, train.best_checkpoint_loss = checkpoint, loss
+
+
+def _milliseconds(started: float) -> float:
+    return round((time.monotonic() - started) * 1000, 3)

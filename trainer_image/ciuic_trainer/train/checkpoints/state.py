@@ -1,0 +1,259 @@
+"""Everything of a rank that changes during training, as tensors and JSON, out of the engine and back into it.
+
+Used by checkpoint.py. What the shard holds is decided here alone; a test compares a restored rank with one that was
+never interrupted, attribute by attribute, and fails on anything that this file forgets.
+
+Tensors: `parameters.<i>`, `exp_avg.<i>`, `exp_avg_sq.<i>` (this rank's fp32 part of sub-group i, see shared/partitions.py),
+`buffer.<name>`, `rng.<generator>`. Which parameters are in which sub-group stands in `layout` and may be another one when
+the shard is restored: a changed schedule of the learning rate makes other groups.
+"""
+
+import math
+import random
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+
+from ciuic_api.training.compatibility import difference
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.checkpointing.layout import Layout, places
+from ciuic_trainer.checkpointing.shard_format import RunMetadata, Shard, Stored, TensorSpec, convert_strictly
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.base.errors import DamagedError, PeerDamagedError, RestoreError
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.engine.adapter import Engine, partition_size
+from ciuic_trainer.train.model.zero_partition import partition, whole_shape
+from ciuic_trainer.train.optim.dynamic_accumulation import LoadState
+from ciuic_trainer.train.optim.guards import GuardState
+from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+
+from .digest import Piece, digest, whole
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+KINDS = ("parameters", *MOMENTS)
+DTYPES = {
+    torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16", torch.int64: "I64",
+    torch.int32: "I32", torch.uint8: "U8", torch.bool: "BOOL",
+}  # fmt: skip
+
+
+class TrainState(msgspec.Struct, kw_only=True):
+    """The training loop's state between two steps.
+
+    The encoded field names of this struct and the structs in it are part of the checkpoint format. To rename an attribute, keep
+    its stored name with `msgspec.field(name=...)`.
+    """
+
+    step: int = 0
+    """Completed optimizer steps, skipped ones included."""
+    consumed_samples: int = 0
+    """The cursor: places of the sample order that were used or left out, by all ranks together."""
+    samples_per_step: int = 0
+    """As the job has it, before anything accumulates more or less."""
+    skipped_steps: int = 0
+    evaluated_at: int | None = msgspec.field(default=None, name="last_eval_step")
+    eval_loss: float | None = None
+    held_out_samples: int = msgspec.field(default=0, name="eval_samples")
+    """That the losses below are of; 0: not known."""
+    best_eval_loss: float | None = None
+    best_eval_step: int | None = None
+    best_checkpoint: CheckpointId | None = None
+    """Of those that went to S3 right after an evaluation, the one with the lowest loss: it stays there."""
+    best_checkpoint_loss: float | None = None
+    mixture: Mixture = Mixture()
+    annealing: Annealing = msgspec.field(default=Annealing(), name="reduce_on_plateau")
+    load: LoadState = msgspec.field(default=LoadState(), name="dynamic_accumulation")
+    guard: GuardState = GuardState()
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    tensors: dict[str, torch.Tensor]
+    """Live, not copied: valid until the next optimizer step."""
+    state: dict[str, Any]
+
+    def specs(self) -> list[TensorSpec]:
+        return [TensorSpec(name, DTYPES[t.dtype], tuple(t.shape)) for name, t in self.tensors.items()]
+
+    def raw(self, spec: TensorSpec) -> torch.Tensor:
+        """Its bytes, on the device where it is."""
+        return self.tensors[spec.name].detach().contiguous().reshape(-1).view(torch.uint8)
+
+    def data(self, spec: TensorSpec) -> memoryview:
+        return self.raw(spec).cpu().numpy().data
+
+
+def snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
+    """Collect this rank's state for a checkpoint. `run` is None for a custom script."""
+    rng_tensors, rng_state = random_generators(device)
+    state = {
+        "run": msgspec.to_builtins(run),
+        "train": msgspec.to_builtins(train),
+        "engine": engine.counters(),
+        "optimizer_step": _optimizer_step(engine),
+        "loss_scale": engine.loss_scale_state(),
+        "layout": _layout(engine),
+        "rng": rng_state,
+        "digests": digests(engine),
+    }
+    return Snapshot({**_tensors(engine), **rng_tensors}, state)
+
+
+def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | None) -> TrainState:
+    """The inverse of `snapshot`. Raises RestoreError when the shard is not of this job, or did not come back whole."""
+    state = shard.state
+    if run is not None:
+        _require_compatible(load_section(shard, "run", RunMetadata), run)
+    train = load_section(shard, "train", TrainState)
+    ours = buffers(engine)
+    generators = random_generators(device)[0] if state["rng"] else {}  # those of another world were of other ranks
+    expected = {*_partitioned_names(len(state["layout"])), *ours, *generators}
+    if missing := sorted(expected ^ shard.specs.keys()):
+        raise RestoreError(f"the checkpoint and this trainer do not agree on {', '.join(missing[:5])}")
+    with engine.overwrite_master_weights():
+        _restore_partitions(shard, engine)
+    for name, buffer in ours.items():
+        buffer.data.copy_(_from_bytes(shard.data(name), buffer.dtype).reshape(buffer.shape))
+    for group in engine.sub_groups():
+        group.adam_state["step"].fill_(state["optimizer_step"])
+    engine.load_loss_scale_state(state["loss_scale"])
+    engine.load_counters(state["engine"])
+    if generators:
+        restore_random_generators(shard, device)
+    came, saved = digests(engine), state["digests"]
+    if whole(came, device.torch) != whole(saved, device.torch):
+        if came == saved:  # only the others tell their agents, so that no sound node is blamed
+            raise PeerDamagedError("the part of another rank differs from what was saved")
+        raise DamagedError("parameters or optimizer state differ from what was saved, though the checksum holds")
+    return train
+
+
+def finite(engine: Engine) -> bool:
+    """Whether all parameters and moments of this rank are. A sum is not when one of its parts is not, and takes no memory."""
+    return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned(engine).values())
+
+
+def _restore_partitions(shard: Shard, engine: Engine) -> None:
+    """Parameter by parameter, since the sub-groups may be others than when the shard was written."""
+    ours, saved = _layout(engine), shard.state["layout"]
+    shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (ours, saved))
+    if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
+        raise RestoreError(
+            f"the checkpoint has another {differing[0]} ({saved_shapes.get(differing[0])}, here"
+            f" {shapes.get(differing[0])}) and {len(differing) - 1} more differences; it is of another model"
+        )
+    targets = {place.parameter: place for place in places(ours, shard.identity.world_size)}
+    tensors = _partitioned(engine)
+    for kind in KINDS:
+        for number, group in enumerate(saved):
+            flat = _from_bytes(shard.data(f"{kind}.{number}"), torch.float32)
+            for place in places([group], shard.identity.world_size):
+                target = targets[place.parameter]
+                values = flat[place.offset : place.offset + place.size]
+                tensors[f"{kind}.{target.group}"].data[target.offset : target.offset + target.size] = values
+
+
+def _tensors(engine: Engine) -> dict[str, torch.Tensor]:
+    return {**_partitioned(engine), **buffers(engine)}
+
+
+def _partitioned(engine: Engine) -> dict[str, torch.Tensor]:
+    tensors = {}
+    for number, group in enumerate(engine.sub_groups()):
+        tensors[f"parameters.{number}"] = group.master_weights
+        for moment in MOMENTS:
+            tensors[f"{moment}.{number}"] = group.adam_state[moment]
+    return tensors
+
+
+def _partitioned_names(groups: int) -> list[str]:
+    return [f"{kind}.{number}" for kind in KINDS for number in range(groups)]
+
+
+def buffers(engine: Engine) -> dict[str, torch.Tensor]:
+    persistent = engine.module.state_dict(keep_vars=True).keys()
+    return {f"buffer.{name}": buffer for name, buffer in engine.module.named_buffers() if name in persistent}
+
+
+def _optimizer_step(engine: Engine) -> float:
+    """Return Adam's step count, which is the same in all sub-groups."""
+    (step,) = {float(group.adam_state["step"]) for group in engine.sub_groups()}
+    return step
+
+
+def _layout(engine: Engine) -> Layout:
+    """List the names and shapes of each sub-group's parameters, which locates any element in any shard."""
+    return [
+        [[name, list(whole_shape(parameter))] for name, parameter in group.parameters.items()]
+        for group in engine.sub_groups()
+    ]
+
+
+def digests(engine: Engine) -> dict[str, int]:
+    """Return the digests of this rank's partitions of the parameters and of both Adam moments."""
+    tensors = _partitioned(engine)
+    totals = dict.fromkeys(KINDS, 0)
+    for number, group in enumerate(engine.sub_groups()):
+        pieces, offset = [], 0
+        for name, parameter in group.parameters.items():
+            start, real = partition(parameter)
+            pieces.append(Piece(name, offset, start, real))
+            offset += partition_size(parameter)
+        for kind in totals:
+            totals[kind] = (totals[kind] + digest(tensors[f"{kind}.{number}"], pieces)) % 2**64
+    return totals
+
+
+def random_generators(device: Device) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
+    version, words, gauss = random.getstate()
+    _, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
+    tensors = {
+        "rng.torch": torch.get_rng_state(),
+        "rng.python": torch.tensor(words, dtype=torch.int64),
+        "rng.numpy": torch.from_numpy(np.asarray(keys, dtype=np.int64)),
+    }
+    if not device.is_cpu:
+        tensors["rng.device"] = device.module.get_rng_state()
+    return tensors, {"python": [version, gauss], "numpy": [int(position), int(has_gauss), float(cached)]}
+
+
+def restore_random_generators(shard: Shard, device: Device) -> None:
+    version, gauss = shard.state["rng"]["python"]
+    random.setstate((version, tuple(_from_bytes(shard.data("rng.python"), torch.int64).tolist()), gauss))
+    keys = _from_bytes(shard.data("rng.numpy"), torch.int64).numpy().astype(np.uint32)
+    np.random.set_state(("MT19937", keys, *shard.state["rng"]["numpy"]))
+    torch.set_rng_state(_from_bytes(shard.data("rng.torch"), torch.uint8))
+    if not device.is_cpu:
+        device.module.set_rng_state(_from_bytes(shard.data("rng.device"), torch.uint8))
+
+
+def _from_bytes(data: memoryview, dtype: torch.dtype) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=dtype)
+
+
+def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:
+    """Load one section of a shard's JSON state. Raises RestoreError if a field is missing, unknown or invalid."""
+    try:
+        return convert_strictly(shard.state.get(name), struct_type)
+    except msgspec.ValidationError as error:
+        raise RestoreError(
+            f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error}; use the image and command that"
+            " wrote it, or choose another checkpoint.run"
+        ) from error
+
+
+def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
+    problem = difference(saved.compatibility_key, current.compatibility_key)
+    for name, old, new in (
+        ("the digest of training.data", saved.data_digest, current.data_digest),
+        ("the sequence length", saved.sequence_length, current.sequence_length),
+    ):
+        if not problem and old != new:
+            problem = f"{name} is {old} in the checkpoint and {new} in this job"
+    if problem:
+        raise RestoreError(
+            f"the checkpoint is incompatible: {problem}; undo the change or choose another checkpoint.run"
+        )

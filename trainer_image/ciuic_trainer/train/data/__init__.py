@@ -1,0 +1,1 @@
+"""Token datasets and the deterministic order of samples."""

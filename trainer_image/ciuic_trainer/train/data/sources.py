@@ -1,0 +1,164 @@
+"""Where token shards come from: a folder of the pod, or S3 by way of the agent and the node's disk. Used by the loop."""
+
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+
+from ciuic_api.training.spec import Data
+from ciuic_trainer.ipc import data_requests
+from ciuic_trainer.ipc.data_requests import DataFile
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.errors import ConfigurationError
+
+from . import remote_files
+from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens, parse_manifest, read_manifest
+
+FIELD = "training.data.path"
+
+
+def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenFiles, ...]:
+    """All of one tokenizer, and all of its tokens below `vocabulary_size`."""
+    sources = tuple(_open(source.path, number, env) for number, source in enumerate(data.all_sources()))
+    first = sources[0]
+    for files in sources:
+        if files.manifest.vocabulary_size > vocabulary_size:
+            raise ConfigurationError(
+                f"training.model.vocabularySize is {vocabulary_size}, the tokens of {files.name} need"
+                f" {files.manifest.vocabulary_size}; raise it"
+            )
+        if files.manifest.tokenizer_crc32 != first.manifest.tokenizer_crc32:
+            raise ConfigurationError(
+                f"training.data.sources: {files.name} was made with another tokenizer than {first.name}; make it anew"
+                " with `ciuic-tokenize --tokenizer`"
+            )
+        if files.manifest.end_token != first.manifest.end_token:
+            raise ConfigurationError(
+                f"training.data.sources: documents of {files.name} end with another token than those of {first.name}; make it"
+                " anew with the same `--end-token`"
+            )
+    return sources
+
+
+def digest(sources: Sequence[TokenFiles]) -> str:
+    """Equal for equal tokens: stored in checkpoints, compared when one is restored."""
+    return " ".join(files.manifest.digest() for files in sources)
+
+
+def _open(path: str, number: int, env: RankEnv) -> TokenFiles:
+    if not path.startswith(remote_files.S3):
+        return LocalFiles(Path(path))
+    return BroughtFiles(
+        path.rstrip("/"), number, remote_files.folder_of(env, FIELD, path), f"{env.local_rank}-{number}"
+    )
+
+
+class LocalFiles:
+    """Sizes are checked at the start, and each shard when it is first read: all at once would hold up every start for as
+    long as the disk needs to read everything."""
+
+    def __init__(self, folder: Path) -> None:
+        self.name = str(folder)
+        self.manifest = read_manifest(folder)
+        self._folder = folder
+        self._expected: dict[Split, tuple[str, ...]] = {}
+        self._tokens: dict[str, Tokens] = {}
+        """Of few shards at a time: each is an open file."""
+        self._sound: set[str] = set()
+        for shard in self.manifest.shards:
+            _require_size(folder / shard.file, shard)
+
+    def tokens(self, shard: Shard) -> Tokens:
+        if shard.file not in self._tokens:
+            path = self._folder / shard.file
+            self._tokens[shard.file] = _mapped(path) if shard.file in self._sound else _checked(path, shard)
+            self._sound.add(shard.file)
+        return self._tokens[shard.file]
+
+    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+        files = tuple(shard.file for shard in shards)
+        if files != self._expected.get(split):
+            self._expected[split] = files
+            self._tokens = _still_expected(self._tokens, self._expected)
+
+
+class BroughtFiles:
+    """The agent checks them."""
+
+    def __init__(self, url: str, number: int, folder: Path, asker: str) -> None:
+        self.name = url
+        self._number = number
+        """Of the source: files of others have the same names."""
+        self._folder = folder
+        self._asker = asker
+        self._expected: dict[Split, tuple[str, ...]] = {}
+        self._tokens: dict[str, Tokens] = {}
+        data_requests.ask(folder, asker, [DataFile(name=self._here(MANIFEST), url=f"{url}/{MANIFEST}")])
+        self.manifest: Manifest = parse_manifest(self._brought(MANIFEST).read_bytes(), f"{url}/{MANIFEST}")
+
+    def tokens(self, shard: Shard) -> Tokens:
+        while shard.file not in self._tokens:
+            with suppress(FileNotFoundError):  # it was there for an earlier question, and is brought again
+                self._tokens[shard.file] = _mapped(self._brought(shard.file))
+        return self._tokens[shard.file]
+
+    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+        files = tuple(shard.file for shard in shards)
+        if files == self._expected.get(split):
+            return
+        self._expected[split] = files
+        wanted = [
+            DataFile(
+                name=self._here(shard.file),
+                url=f"{self.name}/{shard.file}",
+                size_bytes=4 * shard.tokens,
+                crc32=shard.crc32,
+            )
+            for shard in shards
+        ]
+        data_requests.ask(self._folder, f"{self._asker}-{split}", wanted)
+        self._tokens = _still_expected(self._tokens, self._expected)
+
+    def _here(self, file: str) -> str:
+        return f"{self._number}-{file}"
+
+    def _brought(self, file: str) -> Path:
+        return remote_files.wait(self._folder, self._here(file), f"{FIELD}: {self.name}/{file}")
+
+
+def _still_expected(tokens: dict[str, Tokens], expected: Mapping[Split, tuple[str, ...]]) -> dict[str, Tokens]:
+    kept = {file for files in expected.values() for file in files}
+    return {file: found for file, found in tokens.items() if file in kept}
+
+
+def _require_size(path: Path, shard: Shard) -> None:
+    try:
+        size_bytes = path.stat().st_size
+    except OSError as error:
+        raise ConfigurationError(f"training.data.path: {path} cannot be read: {error}") from error
+    if size_bytes != 4 * shard.tokens:
+        raise _altered(path, f"{size_bytes} bytes, expected {4 * shard.tokens}")
+
+
+def _mapped(path: Path) -> Tokens:
+    """As a plain array: slices of a memmap take ten times as long to make."""
+    return np.asarray(np.memmap(path, dtype=DTYPE, mode="r"))
+
+
+def _checked(path: Path, shard: Shard) -> Tokens:
+    try:
+        tokens = _mapped(path)
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"training.data.path: {path} cannot be read: {error}") from error
+    if (found := zlib.crc32(tokens.data)) != shard.crc32:
+        raise _altered(path, f"checksum {found:08x}, expected {shard.crc32:08x}")
+    return tokens
+
+
+def _altered(path: Path, how: str) -> ConfigurationError:
+    return ConfigurationError(
+        f"training.data.path: {path} is not what its manifest describes ({how}); make the folder again with the tokenize"
+        " command"
+    )

@@ -1,0 +1,1 @@
+"""The typed interface to the DeepSpeed engine, and extensions of the engine."""

@@ -1,0 +1,156 @@
+"""DeepSpeed ZeRO around the model: settings, optimizer, engine. Called by the loop once per attempt.
+
+Its engine is always that of stage 3. Stages 1 and 2 are stage 3 whose weights stay gathered from one update to the next: so
+checkpoints, guards and digests are the same, and the stage may change between them.
+"""
+
+import sys
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import deepspeed
+import torch
+
+from ciuic_api.training.deepspeed_config import Fp16, OffloadDevice
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS
+from ciuic_api.training.spec import EXPERTS_NEED_STAGE_3, Training
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.engine.adapter import (
+    Engine,
+    TensorFunction,
+    gathered_shape,
+    import_lazy_modules,
+    init_distributed,
+    relocate_optimizer_tensors,
+)
+from ciuic_trainer.train.model.build import (
+    build_model,
+    choose_expert_path,
+    layer_classes,
+    reset_buffers,
+    transformers_config,
+)
+from ciuic_trainer.train.model.expert_parallel import distribute_experts
+from ciuic_trainer.train.model.init import check, initialise
+from ciuic_trainer.train.model.linear_precision import compute_in_fp8, compute_in_fp32, named
+from ciuic_trainer.train.model.precision import Chosen
+from ciuic_trainer.train.model.pretrained import load
+from ciuic_trainer.train.model.weight_files import WeightFiles
+from ciuic_trainer.train.optim.param_groups import parameter_groups
+
+from .engine import nvme_offload
+
+BETAS = (0.9, 0.95)
+EPSILON = 1e-8
+
+
+def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
+    """The ds_config. Accumulation and learning rate are ours: DeepSpeed's own counters and schedulers stay unused."""
+    bucket = min(BUCKET_ELEMENTS, training.model.outline().parameters)
+    given = training.deepspeed.passed_through() if training.deepspeed else {}
+    zero = given.get("zero_optimization", {})
+    for offload in (zero.get("offload_param", {}), zero.get("offload_optimizer", {})):
+        if offload.pop("nvme_path", None):
+            offload["device"] = "cpu"  # see on_disk.py
+    if zero.get("stage", 3) < 3:
+        zero |= {"stage": 3, "stage3_param_persistence_threshold": sys.maxsize}
+    return {
+        **given,
+        "train_micro_batch_size_per_gpu": training.samples_at_once(),
+        "managed_gradient_accumulation": False,
+        "gradient_clipping": training.gradient_clipping,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,  # its kernels are compiled on the machine; torch has fused ones
+        "bf16": {"enabled": dtype == torch.bfloat16},
+        "fp16": _fp16(training) | {"enabled": dtype == torch.float16},
+        "communication_data_type": "fp32",  # else ranks would add up gradients of 16 bits in 16 bits
+        "data_types": {"grad_accum_dtype": "fp32"},
+        "timers": {"throughput": {"enabled": False}},  # it waits for the device before every forward pass
+        "zero_optimization": {
+            "stage": 3,
+            "overlap_comm": not device.is_cpu,
+            "reduce_bucket_size": bucket,
+            "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
+            "stage3_param_persistence_threshold": 0,  # no parameter is replicated: one rule for all of them
+            "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # else up to a billion stay gathered for the backward pass
+            "memory_efficient_linear": False,  # recomputation by layer already drops the gathered weights
+            **zero,
+        },
+    }
+
+
+def _fp16(training: Training) -> dict[str, Any]:
+    """The loss scale: what is given, or DeepSpeed's defaults."""
+    given = training.deepspeed.fp16 if training.deepspeed else None
+    return (given or Fp16()).model_dump(mode="json")
+
+
+def build_engine(
+    training: Training, device: Device, precision: Chosen, begins_with: WeightFiles | None, fresh: bool
+) -> Engine:
+    """An initialised and checked engine. All ranks call it together. Not `fresh`: its weights are restored afterwards."""
+    import_lazy_modules()
+    dtype = precision.dtype
+    config = settings(training, dtype, device)
+    pretrained = begins_with.config if begins_with is not None else None
+    model_config = transformers_config(training.model, training.tokens_of_sample(), pretrained)
+    model_config._experts_implementation = choose_expert_path(model_config, device.torch, dtype)
+    init_distributed(device.backend)
+    with deepspeed.zero.Init(config_dict_or_path=config):  # its own dtype argument is ignored where fp16 is missing
+        model = build_model(model_config)
+    for name, parameter in model.named_parameters():
+        # One of a single dimension begins as its class has made it, each time anew.
+        if not parameter.requires_grad and (begins_with is not None or len(gathered_shape(parameter)) > 1):
+            raise ConfigurationError(
+                f"training.model: {name} is not trained, and would be in no checkpoint; take another model_type"
+            )
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    if training.expert_parallel > 1:
+        if zero is not None and zero.stage != 3:  # out of a ConfigMap, which no API server has seen
+            raise ConfigurationError(EXPERTS_NEED_STAGE_3)
+        distribute_experts(model, training.expert_parallel)
+    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # gathered as one, as each is recomputed as one
+    reset_buffers(model, device.torch)
+    for buffer in model.buffers():  # another kind of processor may round them in another way
+        torch.distributed.broadcast(buffer, 0)
+    initialise(model, training.seed, lasting=fresh)
+    check(model, device.torch, dtype)
+    if begins_with is not None and fresh:
+        load(model, begins_with)
+    in_fp32, in_bf16 = named(model, training.linear_precision)
+    compute_in_fp32(model, in_fp32)
+    if precision.fp8:
+        compute_in_fp8(
+            model,
+            but=in_fp32 | in_bf16,
+            sequence_length=training.tokens_of_sample(),
+            emulate=device.is_cpu,
+        )
+    return _initialize_engine(model, training, device, config)
+
+
+def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
+    """Create the engine and its optimizer state. Tensors that are offloaded to NVMe move to memory-mapped files."""
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    zeros_like: TensorFunction = torch.zeros_like
+    with ExitStack() as stack:
+        if zero and zero.offload_optimizer and zero.offload_optimizer.nvme_path:
+            directory = zero.offload_optimizer.nvme_path
+            stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.moved, folder=directory)))
+            zeros_like = partial(nvme_offload.zeros_like, folder=directory)
+        wrapped, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, device), config=config)
+    engine = Engine(wrapped)
+    if zero and zero.offload_param and zero.offload_param.nvme_path:
+        engine.relocate_weights(partial(nvme_offload.moved, folder=zero.offload_param.nvme_path))
+    engine.create_adam_state(zeros_like)
+    return engine
+
+
+def _optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
+    """Where it updates on the host, only the fused kernels are fast."""
+    zero = training.deepspeed.zero_optimization if training.deepspeed else None
+    offloads = bool(zero and zero.offload_optimizer and zero.offload_optimizer.device is not OffloadDevice.NONE)
+    groups = parameter_groups(model, training)
+    return torch.optim.AdamW(groups, lr=0.0, betas=BETAS, eps=EPSILON, fused=offloads or device.is_cpu or None)

@@ -1,0 +1,1 @@
+"""Evaluation, step logs, experiment trackers and profiling."""

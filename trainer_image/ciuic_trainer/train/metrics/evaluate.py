@@ -1,0 +1,47 @@
+"""Mean loss on the held-out parts of all sources alike, over the same samples each time. Called by the loop."""
+
+import math
+from dataclasses import replace
+
+import torch
+import torch.distributed
+
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.device import Device
+from ciuic_trainer.train.data.dataset import TokenSplit, batch
+from ciuic_trainer.train.data.mixture import Mixture
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.engine.adapter import Engine
+from ciuic_trainer.train.model.build import token_losses
+
+
+def is_better(loss: float, best: float | None) -> bool:
+    """One that is not finite never is: nothing would be better than it afterwards."""
+    return math.isfinite(loss) and (best is None or loss < best)
+
+
+class Evaluation:
+    def __init__(self, split: TokenSplit, seed: int, batches: int, micro_batch: int, env: RankEnv, device: Device):
+        self._split = split
+        equal = Mixture(weights=(1,) * len(split.sizes), taken=(0,) * len(split.sizes))
+        self._order = replace(sample_order(split.sizes, seed, equal), reads_on=False)
+        self._env = env
+        self._device = device
+        self._micro_batch = micro_batch
+        self._batches = batches
+        self.samples = batches * micro_batch * env.world_size
+        """The first ones of its order: as many are the same."""
+
+    @torch.no_grad()
+    def loss(self, engine: Engine, batches: int | None = None) -> float:
+        """Nats per token, equal on all ranks, of all its batches or the first few. Changes nothing of the training state."""
+        engine.eval()
+        sums = torch.zeros(2, device=self._device.torch)
+        for number in range(batches or self._batches):
+            first = (number * self._env.world_size + self._env.rank) * self._micro_batch
+            tokens = torch.from_numpy(batch(self._split, self._order, first, self._micro_batch)).to(self._device.torch)
+            sums[0] += token_losses(engine, tokens)
+            sums[1] += tokens[:, 1:].numel()
+        engine.train()
+        torch.distributed.all_reduce(sums)
+        return float((sums[0] / sums[1]).item())

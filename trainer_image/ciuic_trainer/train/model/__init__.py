@@ -1,0 +1,1 @@
+"""Model construction, initialization, precision and mixture-of-experts support."""

@@ -1,0 +1,210 @@
+"""The causal language model of `spec.training.model`, built by transformers. Used by engine.py and the export.
+
+It is built inside zero.Init, so every parameter is partitioned as soon as it exists.
+"""
+
+import dataclasses
+import typing
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn.functional import cross_entropy
+from transformers import AutoConfig, AutoModelForCausalLM
+from transformers.modeling_layers import GradientCheckpointingLayer
+from transformers.models.auto.configuration_auto import CONFIG_MAPPING
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
+from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
+from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
+
+from ciuic_api.training.compatibility import encode_sizes
+from ciuic_api.training.model import MODEL_TYPES, Architecture, Model, Routing
+from ciuic_trainer.train.base.errors import ConfigurationError
+
+from .config_overrides import apply_overrides
+
+EXPERT_PATHS = ("grouped_mm", "eager")
+"""Fastest first, on a CPU as well as on a GPU; not every device, type and size has the first. transformers' batched_mm copies the
+weights of an expert for each token that it gets: hundreds of GB in training."""
+
+
+def transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
+    """`pretrained`: folder or file with the config.json of the weights that the model begins with.
+
+    Raises ConfigurationError when transformers does not take what `training.model.config` says, or `pretrained` is of another
+    model.
+    """
+    if pretrained is not None:
+        return _long_enough(_pretrained_config(model, pretrained), sequence_length)
+    if model.config is None:
+        return _deepseek_config(model.architecture(), sequence_length)
+    given = {"max_position_embeddings": sequence_length} | model.config.model_dump()
+    if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        raise ConfigurationError(
+            f"training.model.config.model_type is {model.config.model_type!r}, of which transformers has no causal language"
+            " model; write it as in the model's config.json"
+        )
+    try:
+        config = AutoConfig.for_model(**_with_fractions(given))
+    except Exception as error:  # each architecture checks its fields in its own way
+        raise ConfigurationError(f"training.model.config is refused by transformers: {error}") from error
+    config.pad_token_id = None  # nothing is padded, and a row of the embedding for it can not be set apart under ZeRO-3
+    config.use_cache = False
+    return _long_enough(config, sequence_length)
+
+
+def _with_fractions(given: dict[str, Any]) -> dict[str, Any]:
+    """The API server writes 1.0 as 1, and some of transformers' fields take no whole number."""
+
+    def only_fractions(field: dataclasses.Field[Any]) -> bool:
+        kinds = typing.get_args(field.type) or (field.type,)
+        return float in kinds and int not in kinds
+
+    names = {field.name for field in dataclasses.fields(CONFIG_MAPPING[given["model_type"]]) if only_fractions(field)}
+    return {name: float(value) if name in names and type(value) is int else value for name, value in given.items()}
+
+
+def _long_enough(config: Any, sequence_length: int) -> Any:
+    """Positions out of a table end somewhere; rotary ones go on."""
+    positions = getattr(config, "max_position_embeddings", None)
+    rotary = getattr(config, "rope_parameters", None) is not None
+    if not rotary and positions is not None and positions < sequence_length and _has_position_table(config):
+        raise ConfigurationError(
+            f"training.sequenceLength is {sequence_length} and the model has {positions} positions; lower it to that"
+        )
+    return config
+
+
+def _has_position_table(config: Any) -> bool:
+    """Models that know no positions have a number of them in config.json all the same."""
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(config)
+    names = (name for tensors in (model.named_parameters(), model.named_buffers()) for name, _ in tensors)
+    return any("wpe" in name or "position" in name for name in names)
+
+
+def _pretrained_config(model: Model, path: Path) -> Any:
+    """Load the pretrained config.json and apply the fields of `training.model.config` on top of it."""
+    try:
+        config = AutoConfig.from_pretrained(path, local_files_only=True)
+        stored, _ = config.get_config_dict(path, local_files_only=True)
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(
+            f"training.model.pretrained: {model.pretrained} has no usable config.json: {error}"
+        ) from error
+    _require_same_architecture(model, config)
+    if model.config is not None:
+        overrides = _with_fractions(model.config.model_dump())
+        config = apply_overrides(config, stored, overrides)
+    config.use_cache, config.pad_token_id = False, None
+    if isinstance(config, DeepseekV3Config):
+        config.num_mtp_layers = 0
+    return config
+
+
+def _require_same_architecture(model: Model, config: Any) -> None:
+    """Raise ConfigurationError if the job's model type or sizes differ from the pretrained `config`."""
+    if model.config is not None:
+        expected = model.config.model_dump(include={"model_type", "vocab_size", "hidden_size", "num_hidden_layers"})
+    else:
+        architecture = model.architecture()
+        expected = _deepseek_fields(architecture)
+        model_type = MODEL_TYPES[architecture.routing]
+        if config.model_type != model_type:
+            raise ConfigurationError(
+                f"training.model.routing is {architecture.routing}, which requires model_type {model_type}, but"
+                f" {model.pretrained}/config.json has {config.model_type}; change routing, or describe the model with"
+                " training.model.config"
+            )
+    for name, value in expected.items():
+        actual = getattr(config, name, value)
+        if actual != value:
+            raise ConfigurationError(
+                f"training.model.pretrained: {name} is {actual} in {model.pretrained}/config.json and {value} in"
+                " training.model; make them equal"
+            )
+
+
+def _deepseek_fields(model: Architecture) -> dict[str, Any]:
+    return encode_sizes(model) | {"num_key_value_heads": model.attention_heads}
+
+
+def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
+    unlike_theirs = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
+    fields = _deepseek_fields(model) | unlike_theirs
+    match model.routing:
+        case Routing.SIGMOID:
+            return DeepseekV3Config(**fields, num_mtp_layers=0)
+        case Routing.SOFTMAX:
+            method = "group_limited_greedy" if model.expert_groups > 1 else "greedy"
+            return DeepseekV2Config(**fields, topk_method=method)
+
+
+def build_model(config: Any) -> Any:
+    """Without values: see initialise.py. Layers are recomputed in the backward pass, one at a time.
+
+    Without recomputation, autograd would keep views of the gathered expert weights alive from forward to backward.
+    """
+    model = AutoModelForCausalLM.from_config(config)
+    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
+    return model
+
+
+def layer_classes(model: Any) -> list[type]:
+    """Of what is recomputed, and so gathered, as one."""
+    return sorted(
+        {type(module) for module in model.modules() if isinstance(module, GradientCheckpointingLayer)}, key=str
+    )
+
+
+def reset_buffers(model: Any, device: torch.device) -> None:
+    """Buffers in fp32: zero.Init builds even rotary frequencies in the type of the weights, rounded."""
+    for name, module in list(model.named_modules()):
+        if type(module).__name__.endswith("RotaryEmbedding"):
+            model.set_submodule(name, type(module)(model.config).to(device))
+        if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma's
+            module.embed_scale = torch.nn.Buffer(torch.tensor(scale, device=device), persistent=False)
+    for router in routers(model).values():
+        router.e_score_correction_bias = torch.nn.Buffer(torch.zeros(router.num_experts, device=device))
+
+
+def routers(model: Any) -> dict[str, Any]:
+    """Those with a bias that balances the experts."""
+    return {name: module for name, module in model.named_modules() if isinstance(module, DeepseekV3TopkRouter)}
+
+
+def model_class(config: Any) -> Any:
+    return AutoModelForCausalLM._model_mapping[type(config)]
+
+
+def choose_expert_path(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
+    """The first of EXPERT_PATHS that computes forward and backward here, tried with two experts of the real size.
+
+    None for a model that has no experts, or computes them in its own way only.
+    """
+    if not model_class(config)._can_set_experts_implementation():
+        return None
+    inner = getattr(config, "moe_intermediate_size", None) or getattr(config, "intermediate_size", config.hidden_size)
+    probe_config = DeepseekV3Config(hidden_size=config.hidden_size, moe_intermediate_size=inner, n_routed_experts=2)
+    failures = []
+    for path in EXPERT_PATHS:
+        probe_config._experts_implementation = path
+        experts = DeepseekV3Experts(probe_config).to(device, dtype)
+        for weight in experts.parameters():
+            torch.nn.init.ones_(weight)
+        hidden = torch.ones(4, config.hidden_size, device=device, dtype=dtype, requires_grad=True)
+        chosen = torch.tensor([[0, 1], [1, 0], [0, 1], [1, 0]], device=device)
+        try:
+            experts(hidden, chosen, torch.ones(4, 2, device=device, dtype=dtype)).sum().backward()
+        except (RuntimeError, NotImplementedError) as error:
+            failures.append(f"{path}: {error}")
+            continue
+        return path
+    raise RuntimeError(f"no way to compute experts works on {device}: {'; '.join(failures)}")
+
+
+def token_losses(model: Any, tokens: torch.Tensor) -> torch.Tensor:
+    """Sum of the cross-entropy (nats, fp32) of every next token. `tokens` is (samples, length + 1)."""
+    logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
+    return cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")

@@ -1,0 +1,101 @@
+"""Explicit initial values of every parameter, and the check of them. Called once by engine.py on a fresh model.
+
+Needed because zero.Init leaves what torch.empty found in memory in the fused expert weights. Values depend on (seed,
+parameter name, element) alone: each rank fills only its own partition, and any world size makes the same model.
+"""
+
+import hashlib
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import torch.distributed
+
+from ciuic_trainer.train.base.errors import TrainerError
+from ciuic_trainer.train.engine.adapter import gathered_shape, local_partition
+
+from .zero_partition import partition, whole_shape
+
+STANDARD_DEVIATION = 0.02
+"""Of every matrix, where the model's configuration has no initializer_range."""
+_BLOCK = 16384
+"""Elements drawn from one generator: a partition costs at most two blocks more than its size."""
+
+_SOME = 16381
+"""A prime number: rows of a matrix that is filled with so many values again and again are not alike."""
+
+
+def drawn(model: Any) -> float:
+    """Standard deviation of the matrices."""
+    return float(getattr(model.config, "initializer_range", STANDARD_DEVIATION))
+
+
+def is_factor(name: str, parameter: Any) -> bool:
+    """Of a norm. Its class has made all of them 1, or all 0 where it adds 1 itself, and they are left so."""
+    return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
+
+
+@torch.no_grad()
+def initialise(model: Any, seed: int, *, lasting: bool) -> None:
+    """Matrices are drawn, biases begin at 0. Not `lasting`: a checkpoint is about to take their place, and it is enough that the
+    model computes; to draw billions of values takes many seconds."""
+    deviation = drawn(model)
+    some = torch.empty(_SOME).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
+    some = (some - some.mean()) / some.std() * deviation
+    for name, parameter in model.named_parameters():
+        start, real = partition(parameter)
+        values = local_partition(parameter)
+        values[real if is_factor(name, parameter) else 0 :].zero_()  # the padding behind the last element as well
+        if len(gathered_shape(parameter)) == 1:
+            continue
+        if not lasting:
+            turned = some.roll(-start)
+            for low in range(0, real, _SOME):
+                values[low : min(low + _SOME, real)] = turned[: real - low]
+            continue
+        for block in _blocks(start, start + real, math.prod(whole_shape(parameter))):
+            generator = torch.Generator().manual_seed(_block_seed(seed, name, block.start))
+            normal = torch.empty(len(block)).normal_(0.0, deviation, generator=generator)
+            low, high = max(block.start, start), min(block.stop, start + real)
+            values[low - start : high - start] = normal[low - block.start : high - block.start].to(values)
+
+
+@torch.no_grad()
+def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
+    """Raises TrainerError on every rank alike when a parameter is not what `initialise` should have made of it."""
+    if wrong := [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]:
+        raise TrainerError(f"{len(wrong)} parameters are not {dtype}, {wrong[0]} among them")
+    for name, buffer in model.named_buffers():
+        if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
+            raise TrainerError(f"buffer {name} is {buffer.dtype} or not finite; expected finite torch.float32")
+    parameters = dict(model.named_parameters())
+    moments = []
+    for parameter in parameters.values():
+        values = local_partition(parameter)[: partition(parameter)[1]].float()
+        moments.append(torch.stack([values.sum(), values.square().sum(), (~values.isfinite()).sum().float()]))
+    sums = torch.stack(moments).to(device)
+    torch.distributed.all_reduce(sums)
+    for (name, parameter), (total, squares, not_finite) in zip(parameters.items(), sums.tolist(), strict=True):
+        size = math.prod(whole_shape(parameter))
+        mean = total / size
+        deviation = max(0.0, squares / size - mean**2) ** 0.5
+        wanted_mean = 1.0 if is_factor(name, parameter) and mean > 0.5 else 0.0
+        wanted_deviation = drawn(model) if len(gathered_shape(parameter)) > 1 else 0.0
+        tolerance = wanted_deviation * (6 / size**0.5 + 0.02) + 1e-3 * wanted_mean
+        if not_finite or abs(mean - wanted_mean) > tolerance or abs(deviation - wanted_deviation) > tolerance:
+            raise TrainerError(
+                f"initialisation of {name} went wrong: {int(not_finite)} values not finite, mean {mean:.3g}, standard"
+                f" deviation {deviation:.3g}; expected mean {wanted_mean:g}, standard deviation {wanted_deviation:g}"
+            )
+
+
+def _blocks(low: int, high: int, size: int) -> Iterator[range]:
+    """The blocks of a parameter of `size` elements that meet [low, high)."""
+    for start in range(low - low % _BLOCK, high, _BLOCK):
+        yield range(start, min(start + _BLOCK, size))
+
+
+def _block_seed(seed: int, name: str, start: int) -> int:
+    digest = hashlib.blake2b(f"{seed}/{name}/{start}".encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "little") >> 1

@@ -1,0 +1,121 @@
+"""Safetensors files with weights to begin with: in a folder of the pod, or in S3 by way of the agent. Used by `pretrained`.
+
+Of S3 a rank asks for the bytes of its own partitions, many at once, so that all ranks together fetch the model once.
+"""
+
+import json
+import mmap
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from ciuic_trainer.ipc import data_requests
+from ciuic_trainer.ipc.data_requests import DataFile, Piece
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.data import remote_files
+
+FIELD = "training.model.pretrained"
+CONFIG, INDEX, ALONE = "config.json", "model.safetensors.index.json", "model.safetensors"
+LENGTH_BYTES = 8
+"""At the start of each file, of the header that follows."""
+BATCH_BYTES = 32 * 1024**2
+AHEAD = 2
+"""Batches that are on their way or lie there at once."""
+
+
+class WeightFiles(Protocol):
+    name: str
+    config: Path
+    """What transformers reads it from."""
+
+    def names(self) -> Sequence[str]: ...
+
+    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+        """Their bytes, in this order."""
+
+
+def open_weights(path: str | None, env: RankEnv) -> WeightFiles | None:
+    if path is None:
+        return None
+    if not path.startswith(remote_files.S3):
+        return FolderFiles(Path(path))
+    return StoreFiles(path.rstrip("/"), remote_files.folder_of(env, FIELD, path), f"weights-{env.local_rank}")
+
+
+class FolderFiles:
+    def __init__(self, folder: Path) -> None:
+        self.name = str(folder)
+        self.config = folder
+        self._folder = folder
+        self._mapped: dict[str, memoryview] = {}
+
+    def names(self) -> Sequence[str]:
+        return sorted(file.name for file in self._folder.glob("*.safetensors"))
+
+    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+        for piece in pieces:
+            if piece.file not in self._mapped:
+                with (self._folder / piece.file).open("rb") as opened:  # torch wants what it could write to
+                    self._mapped[piece.file] = memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
+            yield self._mapped[piece.file][piece.start : piece.end]
+
+
+class StoreFiles:
+    def __init__(self, url: str, folder: Path, asker: str) -> None:
+        self.name = url
+        self._folder = folder
+        self._asker = asker
+        self._batches = 0
+        self.config = self._whole(CONFIG)
+
+    def names(self) -> Sequence[str]:
+        """Of a small model there is one file, and no index."""
+        index = DataFile(name=f"{self._asker}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
+        data_requests.ask(self._folder, self._asker, [index])
+        text = remote_files.wait(self._folder, index.name, FIELD).read_bytes()
+        return sorted(set(json.loads(text)["weight_map"].values())) if text else [ALONE]
+
+    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+        batches = []
+        for batch in _batches(pieces):
+            self._batches += 1
+            batches.append(DataFile(name=f"{self._asker}-{self._batches}", url=self.name, pieces=tuple(batch)))
+        for number, file in enumerate(batches):
+            data_requests.ask(self._folder, self._asker, batches[number : number + AHEAD])
+            data = memoryview(bytearray(remote_files.wait(self._folder, file.name, FIELD).read_bytes()))
+            for piece in file.pieces:
+                yield data[: piece.size_bytes]
+                data = data[piece.size_bytes :]
+        data_requests.ask(self._folder, self._asker, ())
+
+    def _whole(self, name: str) -> Path:
+        """A small file that stays."""
+        file = DataFile(name=f"{self._asker}-{name}", url=f"{self.name}/{name}")
+        data_requests.ask(self._folder, file.name, [file])
+        return remote_files.wait(self._folder, file.name, FIELD)
+
+
+def _batches(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
+    batch: list[Piece] = []
+    size_bytes = 0
+    for piece in pieces:
+        if batch and size_bytes + piece.size_bytes > BATCH_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(piece)
+        size_bytes += piece.size_bytes
+    if batch:
+        yield batch
+
+
+def headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
+    """Name of each file, where its tensors begin, and what it says of each of them."""
+    names = files.names()
+    if not names:
+        raise ConfigurationError(f"{FIELD}: {files.name} holds no safetensors files; mount the folder")
+    lengths = [int.from_bytes(data, "little") for data in files.read([Piece(name, 0, LENGTH_BYTES) for name in names])]
+    ends = [LENGTH_BYTES + length for length in lengths]
+    texts = files.read([Piece(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
+    for name, end, text in zip(names, ends, texts, strict=True):
+        yield name, end, json.loads(bytes(text))

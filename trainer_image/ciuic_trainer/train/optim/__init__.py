@@ -1,0 +1,1 @@
+"""Parameter groups, learning-rate control and protection against bad steps."""

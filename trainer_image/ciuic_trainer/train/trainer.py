@@ -1,0 +1,413 @@
+"""The training loop of one rank: setup, restore and optimizer steps.
+
+Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop request.
+Every rank therefore runs the same collectives in the same order.
+"""
+
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+import torch.distributed
+
+from ciuic_api.training.accumulation import AccumulationMode, micro_steps, rate_factor
+from ciuic_api.training.compatibility import contract
+from ciuic_api.training.memory_estimate import estimate
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import Skip
+from ciuic_api.wire.messages import RemarkReason
+from ciuic_trainer.checkpointing.shard_format import RunMetadata
+from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.progress import Phase, ProgressWriter
+from ciuic_trainer.ipc.rank_env import RankEnv
+from ciuic_trainer.train.base.device import join, open_device, seed_everything
+from ciuic_trainer.train.base.errors import ConfigurationError
+from ciuic_trainer.train.checkpoints.consistency import require
+from ciuic_trainer.train.checkpoints.digest import whole
+from ciuic_trainer.train.checkpoints.manager import Checkpoints
+from ciuic_trainer.train.checkpoints.state import TrainState, digests
+from ciuic_trainer.train.data.batch_split import shares
+from ciuic_trainer.train.data.dataset import Split, TokenSplit
+from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sources import digest, open_sources
+from ciuic_trainer.train.metrics.compute_timer import OwnWork
+from ciuic_trainer.train.metrics.evaluate import Evaluation, is_better
+from ciuic_trainer.train.metrics.log import Log, exact
+from ciuic_trainer.train.metrics.mfu import Usage
+from ciuic_trainer.train.metrics.profiling import Profiler
+from ciuic_trainer.train.model.linear_precision import compile_fp8, in_use
+from ciuic_trainer.train.model.moe_balance import ExpertBalance
+from ciuic_trainer.train.model.precision import choose
+from ciuic_trainer.train.model.weight_files import open_weights
+from ciuic_trainer.train.model.zero_partition import whole_shape
+from ciuic_trainer.train.optim.dynamic_accumulation import Load, LoadWatch, after
+from ciuic_trainer.train.optim.guards import gone_back, passed, with_other_data
+from ciuic_trainer.train.optim.param_groups import Rates, set_rates
+from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
+from ciuic_trainer.train.optim.step_hook import NormGate
+
+from .anomaly_monitor import Watch
+from .auto_size import fit
+from .device_speed import speeds_of_ranks
+from .engine_builder import build_engine
+from .model import document_mask
+from .step import Stepper, StepResult
+
+EXPERTS_EVERY_STEPS = 100
+"""The interval for logging the load of every expert. For DeepSeek-V3, that is 15,000 numbers."""
+BATCH_SHRINK_LIMIT = 8
+"""If the global batch shrinks by more than this factor, earlier losses and norms are no longer a valid baseline."""
+
+
+def train(env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> bool:
+    """Train this rank. Return True after the last step, or False if it stopped on request with a final checkpoint."""
+    trainer = Trainer(env, training, stop_requested)
+    trainer.restore()
+    return trainer.run()
+
+
+class Trainer:
+    """Trains the model on one rank. All ranks must construct it and call its methods together."""
+
+    def __init__(self, env: RankEnv, training: Training, stop_requested: Callable[[], bool]) -> None:
+        """Join the process group and set up data, model and checkpointing. Raises ConfigurationError."""
+        self.env = env
+        self.progress = ProgressWriter(env.progress_file, env.attempt)
+        self.sender = Sender(env.messages_socket)
+        self.log = Log(env, os.environ, sys.stdout, training.log_files)
+        self.start_time = time.monotonic()
+        self.state = TrainState()
+
+        self.device = open_device(env, deterministic=training.deterministic)
+        with self.progress.within(Phase.DATA):
+            self.sources = open_sources(training.data, training.model.outline().vocabulary_size, env)
+        join(env, self.device)
+        self.training = fit(training, self.sources, env, self.device)
+        self._log_memory_estimate()
+
+        self._setup_data()
+        self._setup_model()
+        self._setup_stepper(stop_requested)
+        self._setup_monitoring()
+        self._setup_checkpoints()
+
+    def restore(self) -> None:
+        """Load the attempt's checkpoint, if it has one, and position the data cursor. Raises RestoreError."""
+        rng_restored = False
+        if self.env.restore is not None:
+            with self.progress.within(Phase.RESTORE):
+                self.state, rng_restored = self.checkpoints.restore(self.env.restore)
+                self.progress.restored(self.state.step)
+        samples_per_step = self.stepper.samples_per_step(self.training.micro_steps())
+        apply_spec_changes(self.state, self.training, self.env.skips, samples_per_step, self.evaluation.samples)
+        self.order = sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
+        if not rng_restored:
+            self._seed_epoch()
+        require(self.engine, self.state, self.training, self.device)
+
+    def run(self) -> bool:
+        """Train from the restored state. Return True after the last step, or False after a stop request."""
+        self._log_start()
+        self._warm_up()
+        while self.state.step < self.training.steps:
+            self.profiler.before(self.state.step + 1)
+            result = self.train_step()
+            complete = self.state.step == self.training.steps
+            if result.stop and not complete:
+                self._stop_early()
+                return False
+            if self._is_evaluation_due(final=complete):
+                self.evaluate()
+            self.profiler.after(self.state.step, final=complete)
+            self._save_if_due(final=complete, stopping=result.stop)
+        self._finish()
+        return True
+
+    def train_step(self) -> StepResult:
+        """Run one optimizer step and advance the state. Raises DivergedError if the job must roll back."""
+        state, training = self.state, self.training
+        start_time = time.monotonic()
+        count = self._count_micro_steps()
+        rates = set_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
+        batch_size = self.stepper.samples_per_step(count)
+        self.order = replace(self.order, blacklist=frozenset(state.guard.blacklist))
+        state.guard, cursor = passed(state.guard, state.consumed_samples, batch_size)
+        result = self.stepper.make(self.order, cursor, count, partial(self.watch.judge, state.guard))
+        seconds = time.monotonic() - start_time
+
+        previous_epoch = self.order.epoch(state.consumed_samples)
+        state.step += 1
+        state.consumed_samples = cursor + batch_size
+        if self.order.epoch(state.consumed_samples) != previous_epoch:
+            self._seed_epoch()
+        if result.applied:
+            self._reduce_lr_on_plateau(result.loss)
+        else:
+            state.skipped_steps += 1
+        if training.accumulation.mode is AccumulationMode.DYNAMIC:
+            self._adjust_accumulation()
+        self._report_step(result, rates, seconds)
+        state.guard = self.watch.after(state, self.order, cursor, result)
+        return result
+
+    def evaluate(self) -> None:
+        """Compute the held-out loss, report it and track the best value."""
+        state = self.state
+        with self.progress.within(Phase.EVAL):
+            loss = self.evaluation.loss(self.engine)
+            self.device.empty_cache()
+        state.eval_loss, state.evaluated_at = loss, state.step
+        if is_better(loss, state.best_eval_loss):
+            state.best_eval_loss, state.best_eval_step = loss, state.step
+        self.progress.eval_loss(loss)
+        self.log.record("eval", step=state.step, loss=float(exact(loss)), best_step=state.best_eval_step)
+        self.log.say(f"eval {state.step}/{self.training.steps} | held-out loss {exact(loss)}")
+
+    # --- Setup ---
+
+    def _setup_data(self) -> None:
+        training = self.training
+        length = training.tokens_of_sample()
+        self.samples = TokenSplit(self.sources, Split.TRAIN, length, progress=self.progress)
+        held_out = TokenSplit(
+            self.sources, Split.HELD_OUT, length, needed=training.eval.every_steps > 0, progress=self.progress
+        )
+        self.evaluation = Evaluation(
+            held_out, training.seed, training.eval.batches, training.samples_at_once(), self.env, self.device
+        )
+
+    def _setup_model(self) -> None:
+        model = self.training.model
+        precision = choose(self.training, self.device)
+        # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
+        with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
+            weights = open_weights(model.pretrained, self.env)
+            self.engine = build_engine(self.training, self.device, precision, weights, self.env.restore is None)
+        module = self.engine.module
+        self.precision = in_use(precision, module)
+        self.parameter_count = sum(math.prod(whole_shape(parameter)) for parameter in module.parameters())
+        if self.parameter_count > model.outline().parameters:
+            raise ConfigurationError(
+                f"training.model.parameters is {model.outline().parameters}, but the model has more; set it to"
+                f" {self.parameter_count}"
+            )
+        end_token = self.sources[0].manifest.end_token
+        document_mask.separate(module, end_token)
+        document_mask.require_separate(self.engine, model, end_token)
+
+    def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
+        balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
+        own_work = OwnWork(self.engine, self.device)
+        speeds = None
+        if self.training.measure_ranks:
+            with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
+                speeds = speeds_of_ranks(self.engine, own_work, self.training, self.device)
+        self.stepper = Stepper(
+            engine=self.engine,
+            gate=NormGate(self.engine, self.device.torch),
+            own_work=own_work,
+            balance=balance,
+            samples=self.samples,
+            shares=shares(self.training, self.env.world_size, speeds),
+            training=self.training,
+            env=self.env,
+            device=self.device,
+            progress=self.progress,
+            stop_requested=stop_requested,
+        )
+
+    def _setup_monitoring(self) -> None:
+        self.watch = Watch(self.stepper, self.sender, self.log)
+        self.usage = Usage(self.training, self.precision.dtype, self.device, self.env.world_size)
+        self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
+        self.load_watch: LoadWatch | None = None
+        queries = self.training.accumulation.prometheus
+        if queries is not None and self.env.rank == 0:
+            self.load_watch = LoadWatch(queries, partial(self._warn, "LoadUnknown"))
+
+    def _setup_checkpoints(self) -> None:
+        self.metadata = RunMetadata(
+            compatibility_key=self.env.contract or contract(self.training),
+            data_digest=digest(self.sources),
+            sequence_length=self.training.tokens_of_sample(),
+            data_paths=tuple(self.training.data.paths()),
+        )
+        self.checkpoints = Checkpoints(
+            self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
+        )
+
+    # --- Loop ---
+
+    def _warm_up(self) -> None:
+        """Enter the compile phase, whose timeout covers the first use of kernels, caches and connections."""
+        self.device.empty_cache()
+        self.progress.enter(Phase.COMPILE)
+        # This evaluates at step 0, and catches up on an evaluation that a stop request skipped.
+        if self._is_evaluation_due(final=False) and self.state.evaluated_at != self.state.step:
+            self.evaluation.loss(self.engine, batches=1)
+            self.evaluate()
+        if self.precision.fp8 and self.device.is_compiled_for:
+            problem = compile_fp8(self.engine.module, self.device.torch)
+            if problem:
+                self.log.say(problem)
+
+    def _is_evaluation_due(self, *, final: bool) -> bool:
+        interval = self.training.eval.every_steps
+        return interval > 0 and (final or self.state.step % interval == 0)
+
+    def _save_if_due(self, *, final: bool, stopping: bool) -> None:
+        if self.checkpoints.due(self.state.step, final=final):
+            with self.progress.within(Phase.CHECKPOINT):
+                self.checkpoints.save(self.state, final=final, stopping=stopping)
+
+    def _stop_early(self) -> None:
+        """Handle a stop request. The checkpoint comes first, because the grace period is short."""
+        self._save_if_due(final=True, stopping=True)
+        self.profiler.after(self.state.step, final=True)
+        self.log.record("end", step=self.state.step, reason="stopped")
+        self.log.say(f"stopped as asked after step {self.state.step}")
+        self.progress.enter(Phase.EXIT)
+
+    def _finish(self) -> None:
+        state = self.state
+        self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
+        self.log.say(
+            f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+        )
+        self.progress.enter(Phase.EXIT)
+
+    def _seed_epoch(self) -> None:
+        seed_everything(self.device, self.training.seed, self.order.epoch(self.state.consumed_samples), self.env.rank)
+
+    def _count_micro_steps(self) -> int:
+        """Return the number of micro-steps in the next optimizer step."""
+        training = self.training
+        return micro_steps(training.micro_steps(), training.accumulation, self.state.step, self.state.load.factor)
+
+    def _reduce_lr_on_plateau(self, loss: float) -> None:
+        state = self.state
+        previous_factor = state.annealing.factor
+        state.annealing = observe(self.training.learning_rate.adaptive, state.annealing, loss)
+        factor = state.annealing.factor
+        if factor != previous_factor:
+            self.log.record("annealed", step=state.step, factor=factor)
+            self.log.say(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
+
+    def _adjust_accumulation(self) -> None:
+        """Broadcast rank 0's latest GPU load reading, so that all ranks choose the same number of micro-steps."""
+        reading = self.load_watch.take() if self.load_watch is not None else None
+        values = torch.tensor(reading or (math.nan, math.nan), device=self.device.torch)
+        torch.distributed.broadcast(values, 0)
+        if bool(values.isnan().any()):
+            return
+        state, load = self.state, Load(*values.tolist())
+        previous_factor = state.load.factor
+        state.load = after(state.load, load)
+        if state.load.factor != previous_factor:
+            count = self._count_micro_steps()
+            self.log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
+            self.log.say(
+                f"step {state.step}: gradient accumulation is now {count} micro-steps (GPU utilization"
+                f" {load.utilization_percent:.0f}%, free GPU memory {load.free_memory_percent:.0f}%)"
+            )
+
+    # --- Reporting ---
+
+    def _warn(self, reason: str, message: str) -> None:
+        self.sender.send(Record(self.env.rank, reason, message))
+        self.log.record("remark", reason=reason, message=message)
+        self.log.say(message)
+
+    def _log_memory_estimate(self) -> None:
+        training = self.training
+        memory = estimate(training, self.env.world_size, cpu=self.device.is_cpu)
+        self.log.say(
+            f"memory: about {memory}, with {training.samples_at_once()} samples of {training.tokens_of_sample()} tokens at once"
+        )
+
+    def _log_start(self) -> None:
+        env, step = self.env, self.state.step
+        self.log.record(
+            "start",
+            step=step,
+            steps=self.training.steps,
+            restored=str(env.restore) if env.restore else None,
+            world_size=env.world_size,
+            parameters=self.parameter_count,
+            precision=self.precision.name,
+            peak_flops=self.usage.peak_flops,
+            experts=self.engine.model_config._experts_implementation,
+            data=self.metadata.data_digest,
+            samples_of_ranks=self.stepper.shares,
+            parameters_digest=f"{whole(digests(self.engine), self.device.torch)['parameters']:016x}",
+            seconds=round(time.monotonic() - self.start_time, 3),
+        )
+        origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
+        ranks = f"{env.world_size} {self.device.torch.type} ranks"
+        self.log.say(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        profile = self.training.profile
+        if profile is not None and profile.from_step <= step:
+            self.log.say(f"no profile: training.profile.fromStep is {profile.from_step}, and step {step} is done")
+        for message in self.precision.remarks:
+            self._warn(RemarkReason.PRECISION_UNAVAILABLE, message)
+
+    def _report_step(self, result: StepResult, rates: Rates, seconds: float) -> None:
+        step, count = self.state.step, len(result.micro_losses)
+        tokens_per_second = self.stepper.tokens_per_step(count) / seconds
+        self.progress.step(
+            step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
+        )
+        self.progress.enter(Phase.STEP)
+        expert_load = result.load._asdict() if result.load is not None else {}
+        self.log.record(
+            "step",
+            step=step,
+            loss=float(exact(result.loss)),
+            learning_rate=rates.highest,
+            learning_rate_lowest=rates.lowest,
+            micro_steps=count,
+            gradient_norm=result.gradient_norm,
+            applied=result.applied,
+            tokens_per_second=round(tokens_per_second, 1),
+            milliseconds=round(seconds * 1000, 3),
+            data_milliseconds=round(result.data_seconds * 1000, 3),
+            **self.usage.of_step(tokens_per_second),
+            **expert_load,
+        )
+        skipped = "" if result.applied else f" | SKIPPED: {result.verdict}"
+        self.log.say(
+            f"step {step}/{self.training.steps} | loss {exact(result.loss)} | lr {rates} |"
+            f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms{skipped}"
+        )
+        if self.env.rank == 0 and step % EXPERTS_EVERY_STEPS == 1:
+            for router, tokens in self.stepper.balance.tokens().items():
+                self.log.record("experts", step=step, router=router, tokens=tokens)
+
+
+def apply_spec_changes(
+    state: TrainState, training: Training, skips: Sequence[Skip], samples_per_step: int, held_out_samples: int
+) -> None:
+    """Update restored state for spec edits and rollbacks that happened after the checkpoint was written."""
+    mixture = state.mixture.changed(training.data.weights(), state.consumed_samples)
+    is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
+    if mixture != state.mixture or is_far_noisier:
+        state.mixture, state.guard = mixture, with_other_data(state.guard)
+        state.annealing = measured_anew(state.annealing)
+    state.samples_per_step = samples_per_step
+    if state.held_out_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
+        state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
+    state.held_out_samples = held_out_samples
+    state.guard = gone_back(state.guard, skips, state.step)
+    if training.learning_rate.adaptive is None:
+        state.annealing = Annealing()
+
+
+def compute_lr_factor(state: TrainState, training: Training, count: int) -> float:
+    """Return the combined factor on the scheduled learning rate for a step of `count` micro-steps."""
+    by_accumulation = rate_factor(training.micro_steps(), training.accumulation, count)
+    return state.guard.rate_factor * state.annealing.factor * by_accumulation
