@@ -239,7 +239,9 @@ def test_refused_with_a_sentence(kubectl: Command, case: str) -> None:
     body, sentence = REFUSED[case]
     result = _dry_run(kubectl, "default", body)
     assert result.returncode != 0, f"accepted: {result.stdout}"
-    assert sentence in result.stderr
+    # Kubernetes 1.34 and older report the field's type instead of its value.
+    older_wording = sentence.replace("Invalid value: -1", 'Invalid value: "integer"')
+    assert sentence in result.stderr or older_wording in result.stderr
 
 
 @pytest.mark.parametrize("case", ACCEPTED)

@@ -1,6 +1,7 @@
 """Reading and checking a job's file before it is sent, and explaining what the server then refuses. Pure."""
 
 import difflib
+import json
 import re
 import shlex
 from collections.abc import Iterable, Mapping
@@ -224,7 +225,7 @@ def explain(error: Refused, document: Json) -> str:
     if error.code == 403 and not error.causes:
         return f"you may not do this: {error}"
     told = [
-        _told(field, message)
+        _told(field, message, document)
         for field, message in error.causes
         if "some validation rules were not checked" not in message
     ]
@@ -236,13 +237,26 @@ def _conflict(field: str, message: str) -> str:
     return f"{field.lstrip('.')} was last set by {other}; use --force-conflicts to set it all the same"
 
 
-def _told(field: str, message: str) -> str:
+def _format_value(document: Json, field: str) -> str:
+    """Return the scalar at a path such as `spec.alerts[0].receiver` as JSON, or "" if there is none."""
+    value: Any = document
+    try:
+        for key in re.findall(r"\w+", field):
+            value = value[int(key) if isinstance(value, list) else key]
+    except (LookupError, TypeError, ValueError):
+        return ""
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str | int | float) else ""
+
+
+def _told(field: str, message: str, document: Json) -> str:
     """`Invalid value: -1: nodes must be ...` as `spec.nodes is -1: nodes must be ...`."""
     head, _, rest = message.partition(": ")
     if head == "Invalid value" and rest:
         value, separator, sentence = rest.partition(": ")
         if separator and value in ('"integer"', '"number"', '"string"', '"boolean"', '"array"', '"object"'):
-            return sentence  # Older API servers report the field's type instead of its value.
+            # Kubernetes 1.34 and older report the field's type instead of its value.
+            value = _format_value(document, field)
+            return f"{field} is {value}: {sentence}" if value else sentence
         plain = separator and value not in ("", "object", "null") and " " not in value
         return f"{field} is {value}: {sentence}" if plain else _sentence_of(rest)
     if head == "Required value":

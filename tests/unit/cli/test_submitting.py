@@ -164,9 +164,11 @@ def test_unknown_fields_are_warned_of(spec: dict[str, Any], warning: str) -> Non
     assert read(text(changed(**spec)), "f").warnings == (warning,)
 
 
-def test_type_name_from_an_older_api_server_is_not_shown_as_the_value() -> None:
+def test_type_name_from_an_older_api_server_is_replaced_by_the_value() -> None:
     causes = (("spec.nodes", 'Invalid value: "integer": nodes must be from 1 to 4096'),)
-    assert explain(Refused("invalid", causes, 422), JOB) == "nodes must be from 1 to 4096"
+    assert (
+        explain(Refused("invalid", causes, 422), changed(nodes=-1)) == "spec.nodes is -1: nodes must be from 1 to 4096"
+    )
 
 
 def test_label_without_the_webhook_is_explained() -> None:
