@@ -16,9 +16,12 @@ pytestmark = pytest.mark.e2e
 
 USER = "hostile-tenant"
 FAILING_JOBS = 5
+HOSTILE_LOG_RULES = [{"name": "overflow", "pattern": "a{,99999999999}"}, {"name": "slow", "pattern": ".*.*.*.*failed"}]
+"""The API server accepts these patterns, but they crash or block Python's `re` module."""
 REPORT_STEPS = """
 import itertools, time
 from ciuic_trainer import progress
+print("a" * 1000)
 for step in itertools.count(int(time.time() * 10) % 10**9):
     progress.step(step)
     time.sleep(0.2)
@@ -104,9 +107,8 @@ def test_hostile_tenant_cannot_disturb_another_job(
 
     for incarnation in (1, 900):  # The operator has issued the first number but not the second.
         tenant.create(forge_pod(victim, incarnation))
-    bad_regex = tenant.submit("regex", watchdog={"logRules": [{"name": "bad", "pattern": "a{2000}(a{,99999999999}"}]})
-    bad_regex.wait_reason("InvalidSpec")
-    failing = [tenant.submit(f"failing-{index}", REPORT_STEPS) for index in range(FAILING_JOBS)]
+    watchdog = {"logRules": HOSTILE_LOG_RULES}
+    failing = [tenant.submit(f"failing-{index}", REPORT_STEPS, watchdog=watchdog) for index in range(FAILING_JOBS)]
     for job in failing:
         job.wait_step(1)
     exhaust_quota(kubectl, tenant.namespace)
