@@ -24,7 +24,7 @@ import yaml
 
 from ciuic_api.codegen.crd import custom_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
-from ciuic_api.training.learning_rate import Curve
+from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_image import svg
 from ciuic_cli.views.lr_series import Plan, plan
@@ -58,9 +58,11 @@ def crd_yaml() -> str:
 def learning_rate_svg() -> str:
     def drawn(**rate: Any) -> Plan:
         fields = {"peak": 1.0, "warmupSteps": 200, **rate}
-        return plan(Training.model_validate({"steps": 1000, "model": {"layers": 8}, "learningRate": fields}), 200)
+        return plan(
+            Training.model_validate({"steps": 1000, "model": {"numHiddenLayers": 8}, "learningRate": fields}), 200
+        )
 
-    curves = {curve.value: drawn(curve=curve.value).series[0] for curve in Curve}
+    curves = {schedule.value: drawn(schedule=schedule.value).series[0] for schedule in Schedule}
     curves["Cosine, layer 1 of 8 under warmup: LayerWise"] = drawn(warmup="LayerWise").series[0]
     series = tuple(replace(found, label=label) for label, found in curves.items())
     title = "Parts of the peak over 1000 steps: warmupSteps 200, minRatio 0.1"

@@ -28,7 +28,7 @@ serviceAccount:
   annotations: {}
 
 # The agents in the rank pods connect to this port of the operator.
-hub:
+agentServer:
   port: 8443
 
 # Moves the label ciuic.io/checkpoint-path into spec.checkpoint.path. Jobs without that label do not use the webhook.

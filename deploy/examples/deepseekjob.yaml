@@ -21,8 +21,8 @@ spec:
   training:
     steps: 100000
     model:
-      preset: DeepSeek-V2-Lite # any size may be given beside it, for example layers: 12
-      routing: Sigmoid # that of DeepSeek-V3: a bias keeps the experts evenly used
+      preset: DeepSeek-V2-Lite # any size may be given beside it, for example numHiddenLayers: 12
+      scoringFunc: sigmoid # that of DeepSeek-V3: a bias keeps the experts evenly used
     data:
       path: s3://my-bucket/tokens # made by `ciuic-tokenize`; shards come to the disk below before they are read
     sequenceLength: 4096
@@ -46,8 +46,7 @@ spec:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     memory:
       everySteps: 10 # copies in the pods' memory, which a restart in place reads: 66 GiB a pod for this model
-    every:
-      steps: 200 # uploads to S3, while training goes on
+    everySteps: 200 # uploads to S3, while training goes on
     keep:
       last: 5
       everySteps: 20000 # one of every so many steps stays for good

@@ -105,8 +105,7 @@ spec:
     memory:
       everySteps: 10
       sizeLimit: 64Mi # three times what the ranks of a pod keep
-    every:
-      steps: 50
+    everySteps: 50
   podTemplate:
     spec:
       volumes:

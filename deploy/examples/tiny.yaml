@@ -31,8 +31,7 @@ spec:
       pathStyle: true
     memory:
       everySteps: 5
-    every:
-      steps: 20
+    everySteps: 20
   memory:
     shm: 256Mi
   podTemplate:

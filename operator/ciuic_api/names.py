@@ -5,13 +5,13 @@ import re
 LABEL_WATCHDOG = "ciuic.io/watchdog"
 ANNOTATION_CHECKPOINT_PATH = "ciuic.io/checkpoint-path"
 ANNOTATION_TAKE_OVER = "ciuic.io/take-over-run"
-ANNOTATION_RESTART = "ciuic.io/restart-asked"
+ANNOTATION_RESTART = "ciuic.io/restarted-at"
 """Of a job: a new value, a moment for example, has its ranks restarted once."""
 ANNOTATION_CHAOS = "ciuic.io/chaos"
 """Of a rank pod: `allowed` where its ranks may be hurt on purpose."""
 ANNOTATION_AVOID = "ciuic.io/avoid-nodes"
 """Of a job: names of nodes, with commas between them, that its new pods keep off."""
-ANNOTATION_HUB = "ciuic.io/hub"
+ANNOTATION_HUB = "ciuic.io/agent-server"
 """Of a rank pod: the address and the authority that its agent was told, as the operator's own say them."""
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")

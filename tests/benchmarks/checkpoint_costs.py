@@ -55,7 +55,7 @@ EVERY_STEPS = 10
 STEPS = EVERY_STEPS * ROUNDS + 1
 """The copy after the last step is waited for until it is complete, so it is none of those that are measured."""
 VOCABULARY = 1024
-LARGE = {"hiddenSize": 768, "layers": 10, "expertSize": 640}
+LARGE = {"hiddenSize": 768, "numHiddenLayers": 10, "moeIntermediateSize": 640}
 TOKEN = "of this measurement"
 
 

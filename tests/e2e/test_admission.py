@@ -82,12 +82,12 @@ REFUSED: dict[str, tuple[Json, str]] = {
         'spec.accelerator: Unsupported value: "tpu": supported values: "nvidia", "ascend"',
     ),
     "experts": (
-        job(training={"steps": 10, "model": {"routedExperts": 9, "expertGroups": 2}}),
-        "training.model.routedExperts must be a multiple of expertGroups; change one of the two",
+        job(training={"steps": 10, "model": {"nRoutedExperts": 9, "nGroup": 2}}),
+        "training.model.nRoutedExperts must be a multiple of nGroup; change one of the two",
     ),
     "zero expert groups": (
-        job(training={"steps": 10, "model": {"expertGroups": 0}}),
-        "training.model.expertGroups must be from 1 to 256",
+        job(training={"steps": 10, "model": {"nGroup": 0}}),
+        "training.model.nGroup must be from 1 to 256",
     ),
     "an expression that is none": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "step ("}]}),
@@ -111,8 +111,8 @@ REFUSED: dict[str, tuple[Json, str]] = {
         "checkpoint.path must begin with s3:// and name a bucket",
     ),
     "every and memory": (
-        job(checkpoint={"path": "s3://ckpt/tests", "every": {"steps": 25}, "memory": {"everySteps": 10}}),
-        "checkpoint.every.steps must be a multiple of checkpoint.memory.everySteps: uploads start from memory; change one of"
+        job(checkpoint={"path": "s3://ckpt/tests", "everySteps": 25, "memory": {"everySteps": 10}}),
+        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory; change one of"
         " the two",
     ),
     "zero every": (
@@ -279,7 +279,7 @@ FIXED = {
     "network.interface": "eth1",
     "memory.shm": "2Gi",
     "cache.size": "1Gi",
-    "training.model.layers": 4,
+    "training.model.numHiddenLayers": 4,
     "training.data.path": "/elsewhere",
     "training.sequenceLength": 128,
     "training.seed": 43,
@@ -296,7 +296,7 @@ WHILE_SUSPENDED = {
     "training.steps": 20,
     "training.learningRate.peak": 0.001,
     "podTemplate.metadata.labels.team": "b",
-    "checkpoint.every.steps": 200,
+    "checkpoint.everySteps": 200,
 }
 ANY_TIME = {
     "runPolicy.suspend": False,

@@ -114,7 +114,7 @@ def test_disabled_webhook_leaves_no_port_or_permission() -> None:
 
 def test_values_reach_the_operator() -> None:
     container = operator_container(
-        render("image.tag=dev", "hub.port=9443", "metrics.port=9090", "logLevel=DEBUG", "extraEnv.NO_PROXY=all")
+        render("image.tag=dev", "agentServer.port=9443", "metrics.port=9090", "logLevel=DEBUG", "extraEnv.NO_PROXY=all")
     )
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
     assert container["image"] == "ciuic/deepseekjob-operator:dev" and container["imagePullPolicy"] == "IfNotPresent"
@@ -145,9 +145,17 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
 @pytest.mark.parametrize(
     ("release", "setting", "sentence"),
     [
-        ("deepseekjob", "hub.port=8080", "hub.port and metrics.port are both 8080; give each a port of its own"),
+        (
+            "deepseekjob",
+            "agentServer.port=8080",
+            "agentServer.port and metrics.port are both 8080; give each a port of its own",
+        ),
         ("deepseekjob", "image.repository=registry.corp:5000/ml/operator:0.1.0", "write its tag as image.tag"),
-        ("deepseekjob", "webhook.port=8443", "webhook.port is 8443, which hub.port or metrics.port already uses"),
+        (
+            "deepseekjob",
+            "webhook.port=8443",
+            "webhook.port is 8443, which agentServer.port or metrics.port already uses",
+        ),
         ("deepseekjob", "metrics=null", "metrics"),
         ("team.prod", "podLabels=null", "choose a name that begins with a letter and has no dot"),
         ("2024", "podLabels=null --kube-version=1.35", "choose a name that begins with a letter and has no dot"),
@@ -196,7 +204,7 @@ def test_two_releases_share_no_object() -> None:
     ("setting", "named"),
     [
         ("imagee.tag=dev", "imagee"),
-        ("hub.port=443", "hub/port"),
+        ("agentServer.port=443", "agentServer/port"),
         ("logLevel=LOUD", "logLevel"),
         ("crds.install=perhaps", "crds/install"),
         ("image.pullPolicy=Sometimes", "image/pullPolicy"),

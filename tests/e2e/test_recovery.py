@@ -18,7 +18,7 @@ pytestmark = pytest.mark.e2e
 
 
 def test_a_pod_deleted_before_the_first_commit(apply: Apply, run_name: str) -> None:
-    rare = {"every": {"steps": STEPS}, "memory": {"everySteps": STEPS}}
+    rare = {"everySteps": STEPS, "memory": {"everySteps": STEPS}}
     job = apply(counting("tiny", run_name, holds=(4,), checkpoint=rare))
     job.ranks(0).stand_still(4)
     job.delete_pod(1, grace_seconds=0)

@@ -12,7 +12,7 @@ from tests.support.cluster.jobs import TrainingJob, script, tiny, wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 ENDLESS = 1_000_000
 MINUTE = 60.0
-QUICK = {"restarts": {"max": 20}, "deadlines": {"step": 10, "checkpoint": 10}}
+QUICK = {"restarts": {"max": 20}, "timeouts": {"stepSeconds": 10, "checkpointSeconds": 10}}
 """A cut may strike in either phase."""
 FILLS = """
 import pathlib, time

@@ -100,7 +100,9 @@ def test_a_rank_that_stands_still_is_named_and_restarted(
     job = apply(tiny("tiny", run_name))
     at = hold_as_told(job, 12, slot=1)
     before = job.uids()
-    job.patch({"watchdog": {"deadlines": dict.fromkeys(("step", "data", "checkpoint", "eval"), 5)}})
+    job.patch(
+        {"watchdog": {"timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds", "evalSeconds"), 5)}}
+    )
     job.wait("attempt 2", lambda status: status.get("attempt") == 2)
     job.patch({"watchdog": None})  # else a machine that pauses for as long makes another hang
     hold_as_told(job, at + 2, attempt=2)

@@ -15,7 +15,7 @@ LIMIT_SECONDS = 900.0
 STEPS = 60
 FAULTS_AT_MOST = 7
 FAULTS_UNTIL_SECONDS = 40.0
-DEADLINES = {"step": 5, "compile": 100}
+TIMEOUTS = {"stepSeconds": 5, "compileSeconds": 100}
 """Seconds. Some faults keep ranks from meeting for a minute."""
 
 
@@ -40,7 +40,7 @@ class Story:
         return "\n".join([settings, *(f"{at:8.2f} {fault.__name__}" for at, fault in self.faults)])
 
     def begin(self) -> Cluster:
-        watchdog = {"spares": self.spares, "deadlines": DEADLINES}
+        watchdog = {"spares": self.spares, "timeouts": TIMEOUTS}
         spec = make_spec(nodes=self.nodes, steps=STEPS, peers=self.peers, watchdog=watchdog)
         cluster = Cluster(seed=self.seed, spec=spec)
         cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small

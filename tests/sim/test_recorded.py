@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.sim.cluster import END_SECONDS, START_SECONDS, Cluster
-from tests.sim.scenarios import DEADLINES, go_on
+from tests.sim.scenarios import TIMEOUTS, go_on
 from tests.sim.test_scenarios import begin, delete_pod, hang, kill_rank, slot, trains, wait_until
 from tests.support.recorded_traces import FOLDER, must_be, recorded
 
@@ -40,7 +40,7 @@ def trains_on(cluster: Cluster) -> None:
     ],
 )
 def test_the_same_is_told(name: str, happens: Callable[[Cluster], None], ends: Callable[[Cluster], None]) -> None:
-    cluster = begin(memory_every=2, persist_every=10, watchdog={"deadlines": DEADLINES})
+    cluster = begin(memory_every=2, persist_every=10, watchdog={"timeouts": TIMEOUTS})
     wait_until(cluster, lambda: trains(cluster, 25))
     happens(cluster)
     ends(cluster)

@@ -17,7 +17,7 @@ from ciuic_operator.planner.recovery.hang import WITHOUT_CULPRIT
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation, identity
 from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Actor, Ranks
-from tests.sim.scenarios import DEADLINES, LIMIT_SECONDS, STEPS, go_on
+from tests.sim.scenarios import LIMIT_SECONDS, STEPS, TIMEOUTS, go_on
 
 NEVER = 10_000
 """More steps than any story has."""
@@ -346,10 +346,10 @@ def hang(cluster: Cluster, at: str) -> Ranks:
     ],
 )
 def test_a_hang_is_ended_after_its_limit_or_three_without_a_culprit(at: str, limits: float, rank: int | None) -> None:
-    cluster = begin(nodes=3, watchdog={"deadlines": DEADLINES})
+    cluster = begin(nodes=3, watchdog={"timeouts": TIMEOUTS})
     since = hang(cluster, at).moved_at
     wait_until(cluster, lambda: cluster.status.attempt == 2)
-    limit_seconds = limits * DEADLINES["step"]
+    limit_seconds = limits * TIMEOUTS["stepSeconds"]
     assert limit_seconds <= cluster.clock.now - since < limit_seconds + 5
     failure = cluster.status.last_failure
     assert failure is not None

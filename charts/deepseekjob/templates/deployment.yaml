@@ -1,8 +1,8 @@
-{{- if eq (int .Values.hub.port) (int .Values.metrics.port) -}}
-{{- fail (printf "hub.port and metrics.port are both %d; give each a port of its own" (int .Values.hub.port)) -}}
+{{- if eq (int .Values.agentServer.port) (int .Values.metrics.port) -}}
+{{- fail (printf "agentServer.port and metrics.port are both %d; give each a port of its own" (int .Values.agentServer.port)) -}}
 {{- end -}}
-{{- if and .Values.webhook.enabled (has (int .Values.webhook.port) (list (int .Values.hub.port) (int .Values.metrics.port))) -}}
-{{- fail (printf "webhook.port is %d, which hub.port or metrics.port already uses; choose another port" (int .Values.webhook.port)) -}}
+{{- if and .Values.webhook.enabled (has (int .Values.webhook.port) (list (int .Values.agentServer.port) (int .Values.metrics.port))) -}}
+{{- fail (printf "webhook.port is %d, which agentServer.port or metrics.port already uses; choose another port" (int .Values.webhook.port)) -}}
 {{- end -}}
 apiVersion: apps/v1
 kind: Deployment
@@ -68,7 +68,7 @@ spec:
             - name: CIUIC_HUB_HOST
               value: {{ printf "%s.%s.svc" (include "deepseekjob.hubService" .) .Release.Namespace }}
             - name: CIUIC_HUB_PORT
-              value: {{ .Values.hub.port | quote }}
+              value: {{ .Values.agentServer.port | quote }}
             - name: CIUIC_HUB_CA_SECRET
               value: {{ include "deepseekjob.caSecret" . }}
             {{- if .Values.webhook.enabled }}
@@ -101,7 +101,7 @@ spec:
             {{- end }}
           ports:
             - name: hub
-              containerPort: {{ .Values.hub.port }}
+              containerPort: {{ .Values.agentServer.port }}
             {{- if .Values.webhook.enabled }}
             - name: webhook
               containerPort: {{ .Values.webhook.port }}

@@ -11,7 +11,7 @@ spec:
     {{- include "deepseekjob.selector" . | nindent 4 }}
   ports:
     - name: hub
-      port: {{ .Values.hub.port }}
+      port: {{ .Values.agentServer.port }}
       targetPort: hub
     {{- if .Values.webhook.enabled }}
     - name: webhook

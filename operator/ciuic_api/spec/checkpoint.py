@@ -38,13 +38,6 @@ class S3(Schema):
     clouds want it. Absent: as AWS has it, and in the path where an endpoint is given."""
 
 
-class Every(Schema):
-    """How often a checkpoint goes to S3."""
-
-    steps: Annotated[int, bounded("checkpoint.every.steps", 1, 10**9, "1000 is common")] = 100
-    """Optimizer steps from one checkpoint in S3 to the next."""
-
-
 class MemoryTier(Schema):
     """Checkpoints kept in the pods' memory, from which a job resumes when its pods survive."""
 
@@ -74,9 +67,9 @@ class Checkpoint(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
-                "!has(self.memory) || !has(self.memory.everySteps) || !has(self.every) || !has(self.every.steps)"
-                " || self.memory.everySteps < 1 || self.every.steps % self.memory.everySteps == 0",
-                "checkpoint.every.steps must be a multiple of checkpoint.memory.everySteps: uploads start from memory;"
+                "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
+                " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
+                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory;"
                 " change one of the two",
             )
         )
@@ -119,6 +112,7 @@ class Checkpoint(Schema):
     running pods take the new keys within two minutes. The keys are removed from the ranks' environment, but any code in the
     trainer container can read them from the mounted Secret. Grant them only the access that this job needs."""
     s3: S3 = S3()
-    every: Every = Every()
+    every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
+    """The number of optimizer steps between checkpoints in S3."""
     memory: MemoryTier = MemoryTier()
     keep: Keep = Keep()

@@ -66,7 +66,7 @@ class Prefork(enum.StrEnum):
     NEVER = "Never"
 
 
-class CleanPods(enum.StrEnum):
+class CleanPodPolicy(enum.StrEnum):
     NONE = "None"
     RUNNING = "Running"
     ALL = "All"
@@ -89,7 +89,7 @@ class RunPolicy(Schema):
         int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps it a day")
     ] = None
     """When a finished job deletes itself. Absent: never."""
-    clean_pods: CleanPods = CleanPods.RUNNING
+    clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
     """Pods deleted when the job has ended: those still running, all, or none."""
 
 

@@ -65,7 +65,7 @@ FIXED = (
 """Never change in a job's life."""
 
 WHILE_SUSPENDED = (
-    *("image", "podTemplate", "checkpoint.every"),
+    *("image", "podTemplate", "checkpoint.everySteps"),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()

@@ -23,7 +23,7 @@ class Restarts(Schema):
 
 
 class WatchdogMode(enum.StrEnum):
-    ACT = "Act"
+    RESTART = "Restart"
     NOTIFY = "Notify"
 
 
@@ -33,7 +33,7 @@ class Judgement(enum.StrEnum):
     HANG = "hang"
     LOST_POD = "lost_pod"
     GPU_FAULT = "gpu_fault"
-    LEAVING_NODE = "leaving_node"
+    NODE_TERMINATION = "node_termination"
 
 
 class Modes(Schema):
@@ -45,36 +45,36 @@ class Modes(Schema):
     """Nobody hears a pod, neither the operator nor its neighbours."""
     gpu_fault: WatchdogMode | None = None
     """Ranks stand still beside a GPU that no process can use any more."""
-    leaving_node: WatchdogMode | None = None
+    node_termination: WatchdogMode | None = None
     """A taint says that a pod's node is about to go."""
 
 
-def _deadline(name: str) -> Any:
-    return bounded(f"watchdog.deadlines.{name}", 5, 10**7, "1800 is half an hour; remove it to have it learned")
+def _timeout(name: str) -> Any:
+    return bounded(f"watchdog.timeouts.{name}", 5, 10**7, "1800 is half an hour; remove it to have it learned")
 
 
-class Deadlines(Schema):
+class Timeouts(Schema):
     """Seconds that all ranks may stay in one place before that is a standstill. Absent: learned from the job, as four times
     what 99 of 100 stays took and at least 30 s, for data and for a `command` 10 minutes; before a rank has made 20 in a phase,
     10 minutes for init and step and 30 minutes for the rest."""
 
-    init: Annotated[int | None, _deadline("init")] = None
+    init_seconds: Annotated[int | None, _timeout("initSeconds")] = None
     """Process start, process group, engine."""
-    compile: Annotated[int | None, _deadline("compile")] = None
+    compile_seconds: Annotated[int | None, _timeout("compileSeconds")] = None
     """The first step of an attempt."""
-    restore: Annotated[int | None, _deadline("restore")] = None
+    restore_seconds: Annotated[int | None, _timeout("restoreSeconds")] = None
     """Loading a checkpoint from the memory tier, or pretrained weights."""
-    step: Annotated[int | None, _deadline("step")] = None
+    step_seconds: Annotated[int | None, _timeout("stepSeconds")] = None
     """One micro-step, or the update after the last one."""
-    eval: Annotated[int | None, _deadline("eval")] = None
+    eval_seconds: Annotated[int | None, _timeout("evalSeconds")] = None
     """One evaluation."""
-    checkpoint: Annotated[int | None, _deadline("checkpoint")] = None
+    checkpoint_seconds: Annotated[int | None, _timeout("checkpointSeconds")] = None
     """One copy into the memory tier."""
-    data: Annotated[int | None, _deadline("data")] = None
+    data_seconds: Annotated[int | None, _timeout("dataSeconds")] = None
     """Reading samples, or waiting for them."""
 
     def of(self, phase: Phase) -> int | None:
-        chosen: int | None = getattr(self, phase, None)
+        chosen: int | None = getattr(self, f"{phase}_seconds", None)
         return chosen
 
 
@@ -90,11 +90,11 @@ class Watchdog(Schema):
         )
     )
 
-    mode: WatchdogMode = WatchdogMode.ACT
-    """`Act`: ranks that hang are restarted. `Notify`: that they stand still is said, with their stacks; nothing is done.
+    mode: WatchdogMode = WatchdogMode.RESTART
+    """`Restart`: ranks that hang are restarted. `Notify`: that they stand still is said, with their stacks; nothing is done.
     What has ended is restarted in both."""
     modes: Modes = Modes()
-    deadlines: Deadlines = Deadlines()
+    timeouts: Timeouts = Timeouts()
     log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MOST)] = ()
     """What lines of the ranks mean. Known fatal lines of CUDA, NCCL and CANN are looked for beside them."""
     restarts: Restarts = Restarts()

@@ -334,7 +334,7 @@ class JobStatus(Schema):
     evidence_since: str | None = None
     """Since when agents are asked for it, because no rank moves."""
     restart_asked: Annotated[str, Truncated(64)] = ""
-    """Value of the annotation ciuic.io/restart-asked that ranks were restarted for, or had not run yet for."""
+    """Value of the annotation ciuic.io/restarted-at that ranks were restarted for, or had not run yet for."""
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""
     pod_template_hash: str | None = None

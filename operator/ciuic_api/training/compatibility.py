@@ -52,24 +52,24 @@ def difference(stored_key: str, job_key: str) -> str:
 def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
     """Return the sizes of a DeepSeek model under their config.json names."""
     return {
-        "vocab_size": architecture.vocabulary_size,
+        "vocab_size": architecture.vocab_size,
         "hidden_size": architecture.hidden_size,
-        "intermediate_size": architecture.dense_size,
-        "moe_intermediate_size": architecture.expert_size,
-        "num_hidden_layers": architecture.layers,
-        "num_attention_heads": architecture.attention_heads,
-        "n_shared_experts": architecture.shared_experts,
-        "n_routed_experts": architecture.routed_experts,
-        "num_experts_per_tok": architecture.experts_per_token,
-        "n_group": architecture.expert_groups,
-        "topk_group": architecture.top_groups,
-        "routed_scaling_factor": architecture.routed_scale,
-        "first_k_dense_replace": architecture.dense_layers,
-        "q_lora_rank": architecture.query_rank or None,
-        "kv_lora_rank": architecture.key_value_rank,
-        "qk_rope_head_dim": architecture.query_rope_size,
-        "qk_nope_head_dim": architecture.query_nope_size,
-        "v_head_dim": architecture.value_size,
+        "intermediate_size": architecture.intermediate_size,
+        "moe_intermediate_size": architecture.moe_intermediate_size,
+        "num_hidden_layers": architecture.num_hidden_layers,
+        "num_attention_heads": architecture.num_attention_heads,
+        "n_shared_experts": architecture.n_shared_experts,
+        "n_routed_experts": architecture.n_routed_experts,
+        "num_experts_per_tok": architecture.num_experts_per_tok,
+        "n_group": architecture.n_group,
+        "topk_group": architecture.topk_group,
+        "routed_scaling_factor": architecture.routed_scaling_factor,
+        "first_k_dense_replace": architecture.first_k_dense_replace,
+        "q_lora_rank": architecture.q_lora_rank or None,
+        "kv_lora_rank": architecture.kv_lora_rank,
+        "qk_rope_head_dim": architecture.qk_rope_head_dim,
+        "qk_nope_head_dim": architecture.qk_nope_head_dim,
+        "v_head_dim": architecture.v_head_dim,
     }
 
 
@@ -77,7 +77,7 @@ def _encode_model(model: "Model") -> dict[str, Any]:
     encoded: dict[str, Any]
     if model.config is None:
         architecture = model.architecture()
-        encoded = encode_sizes(architecture) | {"scoring_func": architecture.routing.lower()}
+        encoded = encode_sizes(architecture) | {"scoring_func": architecture.scoring_func.value}
     else:
         encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
     if model.pretrained is not None:

@@ -13,94 +13,96 @@ from pydantic.alias_generators import to_camel
 from ciuic_api.schema import Schema, bounded, cel, folder, rules
 
 
-class Routing(enum.StrEnum):
-    SIGMOID = "Sigmoid"
-    SOFTMAX = "Softmax"
+class ScoringFunc(enum.StrEnum):
+    SIGMOID = "sigmoid"
+    SOFTMAX = "softmax"
 
 
-MODEL_TYPES = {Routing.SIGMOID: "deepseek_v3", Routing.SOFTMAX: "deepseek_v2"}
-"""The Hugging Face `model_type` that implements each routing method."""
+MODEL_TYPES = {ScoringFunc.SIGMOID: "deepseek_v3", ScoringFunc.SOFTMAX: "deepseek_v2"}
+"""The Hugging Face `model_type` that implements each scoring_func method."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Architecture:
     """A DeepSeek model with nothing left open. The fields are those of Model, which says what they mean."""
 
-    vocabulary_size: int
+    vocab_size: int
     hidden_size: int
-    layers: int
-    dense_layers: int
-    attention_heads: int
-    query_rank: int
-    key_value_rank: int
-    query_rope_size: int
-    query_nope_size: int
-    value_size: int
-    dense_size: int
-    expert_size: int
-    routed_experts: int
-    shared_experts: int
-    experts_per_token: int
-    expert_groups: int
-    top_groups: int
-    routing: Routing
-    routed_scale: float
+    num_hidden_layers: int
+    first_k_dense_replace: int
+    num_attention_heads: int
+    q_lora_rank: int
+    kv_lora_rank: int
+    qk_rope_head_dim: int
+    qk_nope_head_dim: int
+    v_head_dim: int
+    intermediate_size: int
+    moe_intermediate_size: int
+    n_routed_experts: int
+    n_shared_experts: int
+    num_experts_per_tok: int
+    n_group: int
+    topk_group: int
+    scoring_func: ScoringFunc
+    routed_scaling_factor: float
 
     def parameters(self) -> int:
         """Trainable parameters, exactly as transformers builds them with untied embeddings and no attention bias."""
         dense, mixture = self._layer_parameters()
-        layers = self.dense_layers * dense + (self.layers - self.dense_layers) * mixture
-        return layers + 2 * self.vocabulary_size * self.hidden_size + self.hidden_size
+        layers = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * mixture
+        return layers + 2 * self.vocab_size * self.hidden_size + self.hidden_size
 
     def flops_per_token(self, sequence_length: int) -> int:
         """Of forward and backward pass, without what is recomputed: six for each weight that a token meets, and attention over all
         of its sample."""
         dense, mixture = self._layer_parameters()
-        unused = (self.routed_experts - self.experts_per_token) * 3 * self.hidden_size * self.expert_size
-        weights = self.dense_layers * dense + (self.layers - self.dense_layers) * (mixture - unused)
-        head = self.query_rope_size + self.query_nope_size + self.value_size
-        attention = self.layers * self.attention_heads * head * sequence_length
-        return 6 * (weights + self.vocabulary_size * self.hidden_size + attention)
+        unused = (self.n_routed_experts - self.num_experts_per_tok) * 3 * self.hidden_size * self.moe_intermediate_size
+        weights = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * (
+            mixture - unused
+        )
+        head = self.qk_rope_head_dim + self.qk_nope_head_dim + self.v_head_dim
+        attention = self.num_hidden_layers * self.num_attention_heads * head * sequence_length
+        return 6 * (weights + self.vocab_size * self.hidden_size + attention)
 
     def outline(self, expert_parallel: int = 1) -> "Outline":
-        head = self.query_rope_size + self.query_nope_size
-        attention = self.attention_heads * (3 * head + 3 * self.value_size) + 4 * self.hidden_size
-        expert = 3 * self.expert_size
-        mixture = self.experts_per_token * (expert + self.hidden_size) + self.shared_experts * expert
-        has_mixture, has_dense = self.layers > self.dense_layers, self.dense_layers > 0
+        head = self.qk_rope_head_dim + self.qk_nope_head_dim
+        attention = self.num_attention_heads * (3 * head + 3 * self.v_head_dim) + 4 * self.hidden_size
+        expert = 3 * self.moe_intermediate_size
+        mixture = self.num_experts_per_tok * (expert + self.hidden_size) + self.n_shared_experts * expert
+        has_mixture, has_dense = self.num_hidden_layers > self.first_k_dense_replace, self.first_k_dense_replace > 0
         dense_parameters, mixture_parameters = self._layer_parameters()
         if expert_parallel > 1:
-            experts = self.routed_experts * 3 * self.hidden_size * self.expert_size
+            experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
             mixture_parameters -= experts - experts // expert_parallel
-            mixture += 2 * self.experts_per_token * self.hidden_size  # tokens on their way to the experts and back
+            mixture += 2 * self.num_experts_per_tok * self.hidden_size  # tokens on their way to the experts and back
         return Outline(
-            vocabulary_size=self.vocabulary_size,
+            vocabulary_size=self.vocab_size,
             hidden_size=self.hidden_size,
-            layers=self.layers,
+            layers=self.num_hidden_layers,
             parameters=self.parameters(),
             layer_parameters=max(dense_parameters * has_dense, mixture_parameters * has_mixture),
             largest_weight=self.hidden_size
             * max(
-                self.vocabulary_size,
-                self.dense_size * has_dense,
-                2 * self.expert_size * self.routed_experts // expert_parallel * has_mixture,
+                self.vocab_size,
+                self.intermediate_size * has_dense,
+                2 * self.moe_intermediate_size * self.n_routed_experts // expert_parallel * has_mixture,
             ),
-            layer_outputs=attention + max(3 * self.dense_size * has_dense, mixture * has_mixture),
+            layer_outputs=attention + max(3 * self.intermediate_size * has_dense, mixture * has_mixture),
         )
 
     def _layer_parameters(self) -> tuple[int, int]:
         """Of a dense layer and of a mixture layer."""
-        head = self.query_rope_size + self.query_nope_size
+        head = self.qk_rope_head_dim + self.qk_nope_head_dim
         width = self.hidden_size
-        if self.query_rank:
-            query = width * self.query_rank + self.query_rank + self.query_rank * self.attention_heads * head
+        if self.q_lora_rank:
+            query = width * self.q_lora_rank + self.q_lora_rank + self.q_lora_rank * self.num_attention_heads * head
         else:
-            query = width * self.attention_heads * head
-        key_value = width * (self.key_value_rank + self.query_rope_size) + self.key_value_rank
-        key_value += self.key_value_rank * self.attention_heads * (self.query_nope_size + self.value_size)
-        attention = query + key_value + self.attention_heads * self.value_size * width + 2 * width
-        experts = (self.routed_experts + self.shared_experts) * 3 * width * self.expert_size
-        return attention + 3 * width * self.dense_size, attention + experts + self.routed_experts * width
+            query = width * self.num_attention_heads * head
+        key_value = width * (self.kv_lora_rank + self.qk_rope_head_dim) + self.kv_lora_rank
+        key_value += self.kv_lora_rank * self.num_attention_heads * (self.qk_nope_head_dim + self.v_head_dim)
+        attention = query + key_value + self.num_attention_heads * self.v_head_dim * width + 2 * width
+        experts = (self.n_routed_experts + self.n_shared_experts) * 3 * width * self.moe_intermediate_size
+        return attention + 3 * width * self.intermediate_size, attention + experts + self.n_routed_experts * width
 
 
 class Preset(enum.StrEnum):
@@ -111,75 +113,75 @@ class Preset(enum.StrEnum):
 
 
 _V3 = Architecture(
-    vocabulary_size=129280,
+    vocab_size=129280,
     hidden_size=7168,
-    layers=61,
-    dense_layers=3,
-    attention_heads=128,
-    query_rank=1536,
-    key_value_rank=512,
-    query_rope_size=64,
-    query_nope_size=128,
-    value_size=128,
-    dense_size=18432,
-    expert_size=2048,
-    routed_experts=256,
-    shared_experts=1,
-    experts_per_token=8,
-    expert_groups=8,
-    top_groups=4,
-    routing=Routing.SIGMOID,
-    routed_scale=2.5,
+    num_hidden_layers=61,
+    first_k_dense_replace=3,
+    num_attention_heads=128,
+    q_lora_rank=1536,
+    kv_lora_rank=512,
+    qk_rope_head_dim=64,
+    qk_nope_head_dim=128,
+    v_head_dim=128,
+    intermediate_size=18432,
+    moe_intermediate_size=2048,
+    n_routed_experts=256,
+    n_shared_experts=1,
+    num_experts_per_tok=8,
+    n_group=8,
+    topk_group=4,
+    scoring_func=ScoringFunc.SIGMOID,
+    routed_scaling_factor=2.5,
 )
 _V2 = replace(
     _V3,
-    vocabulary_size=102400,
+    vocab_size=102400,
     hidden_size=5120,
-    layers=60,
-    dense_layers=1,
-    dense_size=12288,
-    expert_size=1536,
-    routed_experts=160,
-    shared_experts=2,
-    experts_per_token=6,
-    top_groups=3,
-    routing=Routing.SOFTMAX,
-    routed_scale=16.0,
+    num_hidden_layers=60,
+    first_k_dense_replace=1,
+    intermediate_size=12288,
+    moe_intermediate_size=1536,
+    n_routed_experts=160,
+    n_shared_experts=2,
+    num_experts_per_tok=6,
+    topk_group=3,
+    scoring_func=ScoringFunc.SOFTMAX,
+    routed_scaling_factor=16.0,
 )
 PRESETS = {
     Preset.TINY: Architecture(
-        vocabulary_size=1024,
+        vocab_size=1024,
         hidden_size=64,
-        layers=3,
-        dense_layers=1,
-        attention_heads=4,
-        query_rank=32,
-        key_value_rank=16,
-        query_rope_size=8,
-        query_nope_size=16,
-        value_size=16,
-        dense_size=160,
-        expert_size=32,
-        routed_experts=8,
-        shared_experts=1,
-        experts_per_token=2,
-        expert_groups=2,
-        top_groups=1,
-        routing=Routing.SIGMOID,
-        routed_scale=2.5,
+        num_hidden_layers=3,
+        first_k_dense_replace=1,
+        num_attention_heads=4,
+        q_lora_rank=32,
+        kv_lora_rank=16,
+        qk_rope_head_dim=8,
+        qk_nope_head_dim=16,
+        v_head_dim=16,
+        intermediate_size=160,
+        moe_intermediate_size=32,
+        n_routed_experts=8,
+        n_shared_experts=1,
+        num_experts_per_tok=2,
+        n_group=2,
+        topk_group=1,
+        scoring_func=ScoringFunc.SIGMOID,
+        routed_scaling_factor=2.5,
     ),
     Preset.DEEPSEEK_V2_LITE: replace(
         _V2,
         hidden_size=2048,
-        layers=27,
-        attention_heads=16,
-        query_rank=0,
-        dense_size=10944,
-        expert_size=1408,
-        routed_experts=64,
-        expert_groups=1,
-        top_groups=1,
-        routed_scale=1.0,
+        num_hidden_layers=27,
+        num_attention_heads=16,
+        q_lora_rank=0,
+        intermediate_size=10944,
+        moe_intermediate_size=1408,
+        n_routed_experts=64,
+        n_group=1,
+        topk_group=1,
+        routed_scaling_factor=1.0,
     ),
     Preset.DEEPSEEK_V2: _V2,
     Preset.DEEPSEEK_V3: _V3,
@@ -187,7 +189,7 @@ PRESETS = {
 """As published. Tiny is ours: it trains on two CPU cores."""
 PRESET_SEQUENCE = 4096
 """Tokens of the samples that DeepSeek's models were trained with, before they learned longer ones."""
-BALANCE_FACTORS = {
+AUX_LOSS_COEFFICIENTS = {
     Preset.TINY: 0.0,
     Preset.DEEPSEEK_V2_LITE: 0.001,
     Preset.DEEPSEEK_V2: 0.003,
@@ -261,29 +263,29 @@ _RULES = (
         "training.model.parameters must be given with config, and only with it: presets are counted; add or remove it",
     ),
     cel(
-        f"{size_in_cel('routed_experts')} % {size_in_cel('expert_groups')} == 0",
-        "training.model.routedExperts must be a multiple of expertGroups; change one of the two",
+        f"{size_in_cel('n_routed_experts')} % {size_in_cel('n_group')} == 0",
+        "training.model.nRoutedExperts must be a multiple of nGroup; change one of the two",
     ),
     cel(
-        f"{size_in_cel('top_groups')} <= {size_in_cel('expert_groups')}",
-        "training.model.topGroups must not exceed expertGroups; lower topGroups",
+        f"{size_in_cel('topk_group')} <= {size_in_cel('n_group')}",
+        "training.model.topkGroup must not exceed nGroup; lower topkGroup",
     ),
     cel(
-        f"{size_in_cel('experts_per_token')} * {size_in_cel('expert_groups')}"
-        f" <= {size_in_cel('routed_experts')} * {size_in_cel('top_groups')}",
-        "training.model.expertsPerToken must fit into the experts of topGroups groups; lower expertsPerToken",
+        f"{size_in_cel('num_experts_per_tok')} * {size_in_cel('n_group')}"
+        f" <= {size_in_cel('n_routed_experts')} * {size_in_cel('topk_group')}",
+        "training.model.numExpertsPerTok must fit into the experts of topkGroup groups; lower numExpertsPerTok",
     ),
     cel(
-        f"{size_in_cel('routed_experts')} >= 2 * {size_in_cel('expert_groups')}",
-        "training.model.routedExperts must be at least twice expertGroups; lower expertGroups",
+        f"{size_in_cel('n_routed_experts')} >= 2 * {size_in_cel('n_group')}",
+        "training.model.nRoutedExperts must be at least twice nGroup; lower nGroup",
     ),
     cel(
-        "!has(self.queryRopeSize) || self.queryRopeSize % 2 == 0",
-        "training.model.queryRopeSize must be even: positions rotate pairs; add or take one",
+        "!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0",
+        "training.model.qkRopeHeadDim must be even: positions rotate pairs; add or take one",
     ),
     cel(
-        f"{size_in_cel('dense_layers')} <= {size_in_cel('layers')}",
-        "training.model.denseLayers must not exceed layers; lower denseLayers",
+        f"{size_in_cel('first_k_dense_replace')} <= {size_in_cel('num_hidden_layers')}",
+        "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
     ),
 )
 
@@ -305,48 +307,58 @@ class Model(Schema):
     preset: Preset | None = None
     """A DeepSeek model with the sizes that were published: latent attention, mixture of experts. Absent: Tiny, which trains on two
     CPU cores."""
-    vocabulary_size: Annotated[int | None, bounded("training.model.vocabularySize", 256, 4194304, "see presets")] = None
+    vocab_size: Annotated[int | None, bounded("training.model.vocabSize", 256, 4194304, "see presets")] = None
     """Rows of the embedding; at least the vocabulary of the data's tokenizer."""
     hidden_size: Annotated[int | None, bounded("training.model.hiddenSize", 8, 65536, "see presets")] = None
     """Width of the residual stream."""
-    layers: Annotated[int | None, bounded("training.model.layers", 1, 512, "see presets")] = None
+    num_hidden_layers: Annotated[int | None, bounded("training.model.numHiddenLayers", 1, 512, "see presets")] = None
     """Decoder layers, dense and mixture together."""
-    dense_layers: Annotated[int | None, bounded("training.model.denseLayers", 0, 512, "see presets")] = None
+    first_k_dense_replace: Annotated[
+        int | None, bounded("training.model.firstKDenseReplace", 0, 512, "see presets")
+    ] = None
     """The first layers that have a dense feed-forward block instead of experts."""
-    attention_heads: Annotated[int | None, bounded("training.model.attentionHeads", 1, 1024, "see presets")] = None
+    num_attention_heads: Annotated[int | None, bounded("training.model.numAttentionHeads", 1, 1024, "see presets")] = (
+        None
+    )
     """Heads of each attention block."""
-    query_rank: Annotated[int | None, bounded("training.model.queryRank", 0, 65536, "0 means no low rank")] = None
+    q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 means no low rank")] = None
     """Low rank of the query projection; 0: a full projection."""
-    key_value_rank: Annotated[int | None, bounded("training.model.keyValueRank", 1, 65536, "see presets")] = None
+    kv_lora_rank: Annotated[int | None, bounded("training.model.kvLoraRank", 1, 65536, "see presets")] = None
     """Low rank that keys and values are compressed to."""
-    query_rope_size: Annotated[int | None, bounded("training.model.queryRopeSize", 2, 1024, "see presets")] = None
+    qk_rope_head_dim: Annotated[int | None, bounded("training.model.qkRopeHeadDim", 2, 1024, "see presets")] = None
     """Part of a head that carries the rotary position."""
-    query_nope_size: Annotated[int | None, bounded("training.model.queryNopeSize", 1, 1024, "see presets")] = None
+    qk_nope_head_dim: Annotated[int | None, bounded("training.model.qkNopeHeadDim", 1, 1024, "see presets")] = None
     """Part of a head without position."""
-    value_size: Annotated[int | None, bounded("training.model.valueSize", 1, 1024, "see presets")] = None
+    v_head_dim: Annotated[int | None, bounded("training.model.vHeadDim", 1, 1024, "see presets")] = None
     """Width of a head's value."""
-    dense_size: Annotated[int | None, bounded("training.model.denseSize", 1, 1048576, "see presets")] = None
+    intermediate_size: Annotated[int | None, bounded("training.model.intermediateSize", 1, 1048576, "see presets")] = (
+        None
+    )
     """Inner width of a dense feed-forward block."""
-    expert_size: Annotated[int | None, bounded("training.model.expertSize", 1, 1048576, "see presets")] = None
+    moe_intermediate_size: Annotated[
+        int | None, bounded("training.model.moeIntermediateSize", 1, 1048576, "see presets")
+    ] = None
     """Inner width of one expert."""
-    routed_experts: Annotated[int | None, bounded("training.model.routedExperts", 2, 4096, "see presets")] = None
+    n_routed_experts: Annotated[int | None, bounded("training.model.nRoutedExperts", 2, 4096, "see presets")] = None
     """Experts of a mixture layer that the router chooses from."""
-    shared_experts: Annotated[int | None, bounded("training.model.sharedExperts", 1, 64, "see presets")] = None
+    n_shared_experts: Annotated[int | None, bounded("training.model.nSharedExperts", 1, 64, "see presets")] = None
     """Experts of a mixture layer that every token uses."""
-    experts_per_token: Annotated[int | None, bounded("training.model.expertsPerToken", 1, 64, "see presets")] = None
+    num_experts_per_tok: Annotated[int | None, bounded("training.model.numExpertsPerTok", 1, 64, "see presets")] = None
     """Routed experts that a token uses."""
-    expert_groups: Annotated[int | None, bounded("training.model.expertGroups", 1, 256, "see presets")] = None
+    n_group: Annotated[int | None, bounded("training.model.nGroup", 1, 256, "see presets")] = None
     """Groups that the routed experts are divided into."""
-    top_groups: Annotated[int | None, bounded("training.model.topGroups", 1, 256, "see presets")] = None
+    topk_group: Annotated[int | None, bounded("training.model.topkGroup", 1, 256, "see presets")] = None
     """Groups of experts that a token may use."""
-    routing: Routing | None = None
-    """`Sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly used. `Softmax`, as in DeepSeek-V2:
-    only training.balanceFactor keeps them so."""
-    routed_scale: Annotated[float | None, bounded("training.model.routedScale", 0.01, 1000, "see presets")] = None
+    scoring_func: ScoringFunc | None = None
+    """`sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly used. `softmax`, as in DeepSeek-V2:
+    only training.auxLossCoefficient keeps them so."""
+    routed_scaling_factor: Annotated[
+        float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "see presets")
+    ] = None
     """Factor on what the routed experts add."""
     bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = 0.001
     """Step of the router bias towards balanced experts after each optimizer step (aux-loss-free balancing), where the router has
-    one: with `Sigmoid` routing, and with a config of model_type deepseek_v3."""
+    one: with `sigmoid` scoring_func, and with a config of model_type deepseek_v3."""
     config: TransformersConfig | None = None
     parameters: Annotated[
         int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")

@@ -16,7 +16,7 @@ from .guards import Guards
 from .learning_rate import LearningRate
 from .linear_precision import LinearPrecision
 from .memory_estimate import SHORTEST_SEQUENCE
-from .model import BALANCE_FACTORS, Model, Preset, size_in_cel
+from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
 
 
 class Source(Schema):
@@ -75,7 +75,7 @@ class Data(Schema):
         return [source.path for source in self.all_sources()]
 
 
-class LogFiles(enum.StrEnum):
+class TrackerKind(enum.StrEnum):
     JSON_LINES = "JsonLines"
     TENSORBOARD = "TensorBoard"
     WANDB = "WandB"
@@ -130,14 +130,14 @@ class Training(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
-                "!has(self.rankWeights) || !self.measureRanks",
-                "training.rankWeights has no effect with measureRanks; remove one of the two",
+                "!has(self.rankWeights) || !self.autoRankWeights",
+                "training.rankWeights has no effect with autoRankWeights; remove one of the two",
             ),
             cel(
-                "!(has(self.rankWeights) || self.measureRanks) || (type(self.microBatchSize) == int"
+                "!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int"
                 " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed)"
                 " && has(self.deepspeed.train_micro_batch_size_per_gpu) && self.deepspeed.train_micro_batch_size_per_gpu > 1)",
-                "training.rankWeights and measureRanks need a number above 1 as microBatchSize: each rank has at least one"
+                "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize: each rank has at least one"
                 " sample; state it, or remove them",
             ),
             cel(
@@ -173,13 +173,13 @@ class Training(Schema):
                 "training.linearPrecision.bf16 is for precision fp8; set that, or remove the list",
             ),
             cel(
-                "!has(self.balanceFactor) || self.balanceFactor == 0.0 || !has(self.model.config)"
+                "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
                 " || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
-                "training.balanceFactor is for DeepSeek's experts, which no other model_type of model.config has; remove it",
+                "training.auxLossCoefficient is for DeepSeek's experts, which no other model_type of model.config has; remove it",
             ),
             cel(
                 f"self.expertParallel <= 1 || (!has(self.model.config) &&"
-                f" {size_in_cel('routed_experts', 'self.model')} % self.expertParallel == 0)",
+                f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
                 "training.expertParallel must divide the routed experts of a DeepSeek preset, and is 1 with model.config;"
                 " lower it",
             ),
@@ -220,7 +220,7 @@ class Training(Schema):
     """For devices that are not alike: how fast each rank is beside the others. The samples of a micro-step are divided in
     this proportion, so a fast rank gets more than microBatchSize and needs the memory for it. Order of samples and mean loss
     stay the same."""
-    measure_ranks: bool = False
+    auto_rank_weights: bool = False
     """Each attempt begins by measuring those weights. The losses then differ in their last digits from attempt to attempt."""
     gradient_accumulation: Annotated[
         int | None, bounded("training.gradientAccumulation", 1, 65536, "1 means every micro-step updates")
@@ -237,13 +237,13 @@ class Training(Schema):
     """Of AdamW."""
     gradient_clipping: Annotated[float, bounded("training.gradientClipping", 0, 1e6, "0 turns clipping off")] = 1.0
     """Highest norm of the gradient over all parameters."""
-    balance_factor: Annotated[
+    aux_loss_coefficient: Annotated[
         float | None,
-        bounded("training.balanceFactor", 0, 1, "0 turns it off"),
+        bounded("training.auxLossCoefficient", 0, 1, "0 turns it off"),
         Field(
             description="Of the auxiliary loss that keeps the experts evenly used within each sample; the loss in logs and"
             " curves is without it. Absent: what the preset was trained with,"
-            f" {', '.join(f'{preset} {factor}' for preset, factor in BALANCE_FACTORS.items())}. 0 turns it off."
+            f" {', '.join(f'{preset} {factor}' for preset, factor in AUX_LOSS_COEFFICIENTS.items())}. 0 turns it off."
         ),
     ] = None
     expert_parallel: Annotated[
@@ -259,7 +259,7 @@ class Training(Schema):
     algorithms in cuBLAS, cuDNN and NCCL, and no atomic additions. On a CPU it is always so."""
     eval: Evaluation = Evaluation()
     profile: Profile | None = None
-    log_files: Annotated[tuple[LogFiles, ...], Field(max_length=4)] = ()
+    trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=4)] = ()
     """Files beside the lines on stdout, which the agents bring to S3: `logs/attempt-<n>/` of the run. JsonLines: every step as
     each rank saw it. The others: rank 0's curves for these tools, without a server; WandB and MLflow need an image with the Python
     package wandb or mlflow."""
@@ -302,9 +302,9 @@ class Training(Schema):
 
     def balance(self) -> float:
         """The factor of the balance loss."""
-        if self.balance_factor is not None:
-            return self.balance_factor
-        return BALANCE_FACTORS[self.model.preset or Preset.TINY]
+        if self.aux_loss_coefficient is not None:
+            return self.aux_loss_coefficient
+        return AUX_LOSS_COEFFICIENTS[self.model.preset or Preset.TINY]
 
 
 FIXED_FIELDS = ("model", "sequenceLength", "seed")

@@ -45,12 +45,12 @@ def plan(training: Training, points: int) -> Plan:
     even = {1 + round(number * (last - 1) / max(1, points - 1)) for number in range(points)}
     steps = sorted(even | {step for _, step in landmarks})
     series = [_series(training, band, steps) for band in _shown(bands(config, training.model.outline().layers))]
-    if config.adaptive is not None:
-        floor, (lowest, *_) = config.adaptive.floor, series
+    if config.reduce_on_plateau is not None:
+        floor, (lowest, *_) = config.reduce_on_plateau.floor, series
         values = tuple(value * floor for value in lowest.values)
         series.append(Series(f"{lowest.label}, lowest that a flat loss makes of it", values))
     return Plan(
-        title=f"{config.curve} over {last:,} steps, peak {config.peak:g}",
+        title=f"{config.schedule} over {last:,} steps, peak {config.peak:g}",
         steps=tuple(steps),
         series=tuple(series),
         landmarks=landmarks,

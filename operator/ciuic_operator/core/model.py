@@ -49,7 +49,7 @@ class Job:
     avoid_nodes: tuple[str, ...] = ()
     """Nodes named in the annotation ciuic.io/avoid-nodes."""
     restart_asked: str = ""
-    """Value of the annotation ciuic.io/restart-asked."""
+    """Value of the annotation ciuic.io/restarted-at."""
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
     """What makes the spec impossible to run, found while parsing."""
@@ -79,7 +79,7 @@ class Job:
 
     def ends_living_ranks(self, judgement: Judgement) -> bool:
         """Whether it is enough to restart ranks that have not ended by themselves."""
-        return self.watchdog and self.watching.mode_of(judgement) is WatchdogMode.ACT
+        return self.watchdog and self.watching.mode_of(judgement) is WatchdogMode.RESTART
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -290,7 +290,7 @@ class World:
     def limit_seconds(self, phase: Phase) -> float:
         """How long a rank may stand still in it."""
         job = self.job
-        return limit_seconds(phase, job.status.paces, job.watching.deadlines, scripted=job.spec.training is None)
+        return limit_seconds(phase, job.status.paces, job.watching.timeouts, scripted=job.spec.training is None)
 
     @cached_property
     def quiet_seconds(self) -> float:

@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Iterable, Mapping
 
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.watchdog import Deadlines
+from ciuic_api.spec.watchdog import Timeouts
 from ciuic_api.status.job import Pace
 from ciuic_api.wire.messages import Report
 from ciuic_api.wire.phases import Phase
@@ -38,7 +38,7 @@ DEFAULTS: Mapping[Phase, float] = {
 }
 
 
-def limit_seconds(phase: Phase, paces: Iterable[Pace], given: Deadlines, *, scripted: bool) -> float:
+def limit_seconds(phase: Phase, paces: Iterable[Pace], given: Timeouts, *, scripted: bool) -> float:
     chosen = given.of(phase)
     if chosen is not None:
         return float(chosen)

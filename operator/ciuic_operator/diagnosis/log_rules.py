@@ -45,7 +45,7 @@ def followed(job: Job) -> tuple[LogRule, ...]:
 def acts(job: Job, finding: Finding) -> bool:
     """Whether something is done about it; else it is only told."""
     if finding.rule.action is LogAction.RESTART:
-        return job.watching.mode is WatchdogMode.ACT
+        return job.watching.mode is WatchdogMode.RESTART
     return finding.rule.action is LogAction.FAIL
 
 

@@ -411,7 +411,7 @@ def _agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig
         command=tuple(spec.command or ()),
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),
-        checkpoint_every_steps=checkpoint.every.steps if checkpoint else 0,
+        checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,
         memory_tier_bytes=memory_tier_bytes(job),
         memory_peers=memory_peers(job),

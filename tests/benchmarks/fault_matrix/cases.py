@@ -271,7 +271,7 @@ CASES = (
     ),
     Case(
         "data",
-        "a rank: waits for samples that never come, where `watchdog.deadlines.data` is 30 s",
+        "a rank: waits for samples that never come, where `watchdog.timeouts.dataSeconds` is 30 s",
         starved,
         three_ranks_that_read,
         seen_within_seconds=LEAST_SECONDS + 5,

@@ -56,14 +56,14 @@ def three_ranks() -> Iterator[Site]:
 @contextmanager
 def three_ranks_that_read() -> Iterator[Site]:
     """Without a limit that is given, storage has ten minutes to come back."""
-    yield {"nodes": 3, "watchdog": {"deadlines": {"data": int(LEAST_SECONDS)}}}
+    yield {"nodes": 3, "watchdog": {"timeouts": {"dataSeconds": int(LEAST_SECONDS)}}}
 
 
 @contextmanager
 def two_ranks_apart() -> Iterator[Site]:
     """A cut strikes in any phase: none has half an hour, as those have that the job has not learned yet. One that is cut again
     waits for a minute before it restarts: the site is at fault."""
-    yield {"training": {"eval": {"everySteps": 0}}, "watchdog": {"deadlines": {"checkpoint": 30}}}
+    yield {"training": {"eval": {"everySteps": 0}}, "watchdog": {"timeouts": {"checkpointSeconds": 30}}}
 
 
 @contextmanager

@@ -130,7 +130,7 @@ within 20 s, and ranks that run again within 10 s of the decision. After a rank 
 at most from memory, and 5 s from S3. Where the operator is away its return is waited for, 15 s at most. A pod whose image is gone
 waits until that is back. Of ten culprits nine are to be named, and no action is to be wrong. A lost node takes most of a minute
 where a job has a single pod, which no other misses. Those limits for hangs are not for ranks that read samples, unless
-`watchdog.deadlines.data` is given, nor for a job with a `command` of its own: such a standstill is judged after 10 minutes at the
+`watchdog.timeouts.dataSeconds` is given, nor for a job with a `command` of its own: such a standstill is judged after 10 minutes at the
 earliest, for the reasons in
 [0011](decisions/0011-hangs.md).
 

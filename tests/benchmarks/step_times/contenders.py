@@ -37,17 +37,17 @@ SAMPLES = 4
 """Of a rank in a step."""
 
 MODEL = {
-    "vocabularySize": 4096,
+    "vocabSize": 4096,
     "hiddenSize": 512,
-    "layers": 6,
-    "attentionHeads": 8,
-    "queryRank": 256,
-    "keyValueRank": 128,
-    "queryRopeSize": 32,
-    "queryNopeSize": 64,
-    "valueSize": 64,
-    "denseSize": 1408,
-    "expertSize": 256,
+    "numHiddenLayers": 6,
+    "numAttentionHeads": 8,
+    "qLoraRank": 256,
+    "kvLoraRank": 128,
+    "qkRopeHeadDim": 32,
+    "qkNopeHeadDim": 64,
+    "vHeadDim": 64,
+    "intermediateSize": 1408,
+    "moeIntermediateSize": 256,
 }
 
 
@@ -93,7 +93,7 @@ def prepare(file: Path) -> None:
     fields: dict[str, Any] = {
         "steps": 10**6,
         "model": {**MODEL, "pretrained": str(folder / "weights")},
-        "data": {"path": str(corpus.tokens(folder, MODEL["vocabularySize"]))},
+        "data": {"path": str(corpus.tokens(folder, MODEL["vocabSize"]))},
         "sequenceLength": 256,
         "microBatchSize": SAMPLES,
         "learningRate": {"peak": 1e-4},

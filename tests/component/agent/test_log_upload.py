@@ -104,7 +104,7 @@ async def test_an_agent_brings_them_before_it_is_done(s3: Gateway, hub: Hub, new
     agent = new_agent(
         environment=s3.environment(),
         store=s3.config(),
-        training={"logFiles": ["JsonLines"]},
+        training={"trackers": ["JsonLines"]},
         command=rank_command("log", "a step"),
     )
     await released(hub, agent)
@@ -121,7 +121,7 @@ async def test_the_last_line_waits_for_no_checkpoint(
         nodes=2,
         environment=s3.environment(),
         store=s3.config(),
-        training={"logFiles": ["JsonLines"]},
+        training={"trackers": ["JsonLines"]},
         command=rank_command("log-and-wait", trigger),
     )
     await started(hub, agent)

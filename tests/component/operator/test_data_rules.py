@@ -33,7 +33,7 @@ def job(training: Json, **spec: Any) -> Json:
         ({"data": {"path": "/elsewhere", "sources": [CODE]}}, "training.data.path has no effect beside sources"),
         ({"data": {"sources": [{**CODE, "weight": 0}]}}, "training.data.sources needs a weight above 0"),
         ({"rankWeights": [1, 2, 3]}, "training.rankWeights must have a number for each rank"),
-        ({"rankWeights": [1, 2], "measureRanks": True}, "training.rankWeights has no effect with measureRanks"),
+        ({"rankWeights": [1, 2], "autoRankWeights": True}, "training.rankWeights has no effect with autoRankWeights"),
     ],
 )
 def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence: str) -> None:

@@ -64,7 +64,7 @@ async def test_pauses_are_no_hangs(
             "eval": {"everySteps": every, "batches": 1},
         }
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
-        checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store, "every": {"steps": every // 2}}
+        checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store, "everySteps": every // 2}
         job.apply(training=training, checkpoint=checkpoint)
         await job.has_pods("tiny-0-0", "tiny-1-1")
         pods.start()

@@ -50,7 +50,7 @@ class Run:
                 "steps": STEPS,
                 "seed": seed,
                 "data": {"path": str(data)},
-                "model": {"layers": 2},
+                "model": {"numHiddenLayers": 2},
                 "sequenceLength": 32,
                 "gradientAccumulation": 1,
                 "eval": {"everySteps": STEPS},
@@ -59,7 +59,7 @@ class Run:
                 "path": f"s3://{self.s3.bucket}/run",
                 "secretName": "s3",
                 "s3": store,
-                "every": {"steps": 50},
+                "everySteps": 50,
             },
             "watchdog": {"restarts": {"max": 20}},
         }

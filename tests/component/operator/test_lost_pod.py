@@ -50,7 +50,7 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
         await operator.start()
         training = {"steps": 1_000_000, "data": {"path": str(tmp_path / "tokens")}, "eval": {"everySteps": 0}}
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
-        often = {"every": {"steps": 4}, "memory": {"everySteps": 1, "peers": 1}}
+        often = {"everySteps": 4, "memory": {"everySteps": 1, "peers": 1}}
         job.apply(
             training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store, **often}
         )

@@ -82,8 +82,8 @@ def test_the_path_may_come_by_annotation_and_the_run_has_a_default() -> None:
     assert by_spec.spec.checkpoint is not None and by_spec.spec.checkpoint.run == "team/moe"
     both = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"path": "s3://my-bucket/x"})).job
     assert not both.problems
-    joined = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"every": {"steps": 50}})).job
-    assert joined.spec.checkpoint is not None and joined.spec.checkpoint.every.steps == 50 and not joined.problems
+    joined = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"everySteps": 50})).job
+    assert joined.spec.checkpoint is not None and joined.spec.checkpoint.every_steps == 50 and not joined.problems
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_the_watchdog(label: str | None, block: bool, on: bool, problem: Reason 
         ({"accelerator": "abacus"}, ["spec.accelerator", "'abacus'", "nvidia"]),
         ({"future": 1}, ["spec.future", "not known", "remove it"]),
         ({"nodes": None}, ["spec.nodes"]),
-        ({"training": {"steps": 10, "model": {"layers": "x"}}}, ["spec.training.model.layers"]),
+        ({"training": {"steps": 10, "model": {"numHiddenLayers": "x"}}}, ["spec.training.model.numHiddenLayers"]),
         ({"nodes": "many", "accelerator": "abacus"}, ["and 1 more"]),
     ],
 )

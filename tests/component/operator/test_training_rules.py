@@ -38,15 +38,21 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
     ("training", "sentence"),
     [
         ({"model": {"preset": "V3"}}, 'supported values: "Tiny", "DeepSeek-V2-Lite", "DeepSeek-V2", "DeepSeek-V3"'),
-        ({"model": {"preset": "DeepSeek-V3", "expertGroups": 7}}, "routedExperts must be a multiple of expertGroups"),
-        ({"model": {"preset": "DeepSeek-V2", "topGroups": 9}}, "topGroups must not exceed expertGroups"),
-        ({"model": {"denseLayers": 4}}, "training.model.denseLayers must not exceed layers; lower denseLayers"),
+        ({"model": {"preset": "DeepSeek-V3", "nGroup": 7}}, "nRoutedExperts must be a multiple of nGroup"),
+        ({"model": {"preset": "DeepSeek-V2", "topkGroup": 9}}, "topkGroup must not exceed nGroup"),
+        (
+            {"model": {"firstKDenseReplace": 4}},
+            "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
+        ),
         ({"model": {"config": LLAMA}}, "training.model.parameters must be given with config, and only with it"),
-        ({"model": {"config": LLAMA, "parameters": 9, "layers": 4}}, "config describes the whole model; remove preset"),
+        (
+            {"model": {"config": LLAMA, "parameters": 9, "numHiddenLayers": 4}},
+            "config describes the whole model; remove preset",
+        ),
         ({"model": {"config": {"model_type": "llama"}, "parameters": 9}}, "training.model.config.vocab_size: Required"),
         (
-            {"model": {"config": LLAMA, "parameters": 9}, "balanceFactor": 0.1},
-            "training.balanceFactor is for DeepSeek's experts",
+            {"model": {"config": LLAMA, "parameters": 9}, "auxLossCoefficient": 0.1},
+            "training.auxLossCoefficient is for DeepSeek's experts",
         ),
         ({"expertParallel": 3}, "training.expertParallel must divide the routed experts of a DeepSeek preset"),
         (
@@ -57,13 +63,16 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"learningRate": {"peak": 11}}, "training.learningRate.peak must be from 0 to 10"),
         ({"model": {"pretrained": "/models/mine"}}, "training.data is required for this model"),
         ({"model": {"preset": "DeepSeek-V2-Lite"}}, "its default is for the tiny model; state it"),
-        ({"learningRate": {"curve": "cosine"}}, 'supported values: "Cosine", "Annealing", "Published"'),
+        ({"learningRate": {"schedule": "cosine"}}, 'supported values: "Cosine", "QuarterCosine", "RisingCosine"'),
         ({"learningRate": {"warmup": "PerLayer"}}, 'supported values: "Uniform", "LayerWise"'),
-        ({"learningRate": {"curv": "Cosine"}}, 'unknown field "spec.training.learningRate.curv"'),
-        ({"learningRate": {"adaptive": {"factor": 0}}}, "training.learningRate.adaptive.factor must be from 0.01 to 1"),
+        ({"learningRate": {"schedul": "Cosine"}}, 'unknown field "spec.training.learningRate.schedul"'),
         (
-            {"learningRate": {"adaptive": {"windowSteps": 1}}},
-            "training.learningRate.adaptive.windowSteps must be from 2",
+            {"learningRate": {"reduceOnPlateau": {"factor": 0}}},
+            "training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1",
+        ),
+        (
+            {"learningRate": {"reduceOnPlateau": {"windowSteps": 1}}},
+            "training.learningRate.reduceOnPlateau.windowSteps must be from 2",
         ),
         ({"guards": {"spikeWindowSteps": 1000}}, "training.guards.spikeWindowSteps must be from 8 to 512"),
         (
@@ -123,12 +132,12 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
         ),
         (
-            {"microBatchSize": 1, "measureRanks": True},
-            "training.rankWeights and measureRanks need a number above 1 as microBatchSize",
+            {"microBatchSize": 1, "autoRankWeights": True},
+            "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize",
         ),
         (
             {"microBatchSize": "auto", "gradientAccumulation": 8, "rankWeights": [1, 2]},
-            "training.rankWeights and measureRanks need a number above 1 as microBatchSize",
+            "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize",
         ),
         ({"sequenceLength": 4}, "training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common"),
         ({"sequenceLength": "long"}, "training.sequenceLength must be from 8 to 1048576, or auto"),
@@ -138,8 +147,8 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "gradientAccumulation says how many these are",
         ),
         (
-            {"microBatchSize": 1, "measureRanks": True, "deepspeed": {"gradient_accumulation_steps": 4}},
-            "rankWeights and measureRanks need a number above 1 as microBatchSize",
+            {"microBatchSize": 1, "autoRankWeights": True, "deepspeed": {"gradient_accumulation_steps": 4}},
+            "rankWeights and autoRankWeights need a number above 1 as microBatchSize",
         ),
         ({"microBatchSize": "all"}, "training.microBatchSize must be from 1 to 65536, or auto"),
         ({"microBatchSize": 0}, "training.microBatchSize must be from 1 to 65536, or auto"),
@@ -229,14 +238,14 @@ def test_a_custom_accelerator_brings_its_row(api: ApiServer, fields: Json, sente
     [
         {},
         {
-            "model": {"preset": "DeepSeek-V3", "layers": 4},
+            "model": {"preset": "DeepSeek-V3", "numHiddenLayers": 4},
             "data": {"path": "/data"},
             "learningRate": {"peak": 2e-4},
             "profile": {"fromStep": 9},
         },
         {"model": {"config": LLAMA, "parameters": 9}, "data": {"sources": [{"path": "/opt/ciuic/data/kjv"}]}},
-        {"model": {"routing": "Softmax"}, "balanceFactor": 0.003},
-        {"learningRate": {"adaptive": {}}},
+        {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0.003},
+        {"learningRate": {"reduceOnPlateau": {}}},
         {"accumulation": {"mode": "ByStep"}},
         {"deepspeed": FP8_BLOCK},
         {"deepspeed": FP16_BLOCK},
@@ -251,7 +260,7 @@ def test_a_custom_accelerator_brings_its_row(api: ApiServer, fields: Json, sente
         },
         {"precision": "fp8", "linearPrecision": {"bf16": ["*.o_proj"], "fp32": ["lm_head"]}},
         {"accumulation": {"mode": "ByStep", "stages": [{"fromStep": 8, "factor": 2.5}], "rateScaling": "Linear"}},
-        {"learningRate": {"curve": "Annealing", "warmup": "LayerWise", "adaptive": {"floor": 0.5}}},
+        {"learningRate": {"schedule": "QuarterCosine", "warmup": "LayerWise", "reduceOnPlateau": {"floor": 0.5}}},
     ],
 )
 def test_the_server_fills_in_what_the_trainer_would(api: ApiServer, training: Json) -> None:

@@ -85,7 +85,7 @@ def test_gradients_are_those_of_one_process(context: ForkServerContext, data: Pa
         accumulation=stages,
         eval={"everySteps": 0},
         rankWeights=[3, 1],
-        balanceFactor=BALANCE_FACTOR,
+        auxLossCoefficient=BALANCE_FACTOR,
     )
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=compare_with_one_process)

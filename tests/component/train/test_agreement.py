@@ -98,7 +98,7 @@ def test_a_deterministic_training_is_the_same_each_time(context: ForkServerConte
         "accumulation": {},
         "eval": {"everySteps": 0},
     }
-    fields = training(data, deterministic=True, model={"expertsPerToken": 4}, **little)
+    fields = training(data, deterministic=True, model={"numExpertsPerTok": 4}, **little)
     runs = []
     for name in ("one", "other"):
         with job(context, tmp_path / name, fields, patch=with_two_threads) as running:

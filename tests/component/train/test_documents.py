@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.model import Model, Routing
+from ciuic_api.training.model import Model, ScoringFunc
 from tests.component.train.test_deepspeed import LITTLE
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
@@ -19,7 +19,7 @@ NEIGHBOURS = ([5, 6, 7, END], [8, 9, END, END], [3, 3, 3, 3])
 DOCUMENT = [11, 12, 13, 14, 15, END, 21, 22, 23]
 
 
-def losses(routing: Routing, separated: bool) -> list[list[float]]:
+def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
     """Of the tokens of the document, beside each neighbour."""
     import torch
     from torch.nn.functional import cross_entropy
@@ -28,7 +28,7 @@ def losses(routing: Routing, separated: bool) -> list[list[float]]:
     from ciuic_trainer.train.model.document_mask import separate
 
     torch.manual_seed(1)
-    model = build_model(transformers_config(Model(routing=routing), 64))
+    model = build_model(transformers_config(Model(scoring_func=scoring_func), 64))
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.2)
     if separated:
@@ -41,16 +41,16 @@ def losses(routing: Routing, separated: bool) -> list[list[float]]:
     return found
 
 
-@pytest.mark.parametrize("routing", Routing)
-def test_neighbours_do_not_matter(context: ForkServerContext, routing: Routing) -> None:
-    first, second, joined = call(context, losses, routing, True)
+@pytest.mark.parametrize("scoring_func", ScoringFunc)
+def test_neighbours_do_not_matter(context: ForkServerContext, scoring_func: ScoringFunc) -> None:
+    first, second, joined = call(context, losses, scoring_func, True)
     assert first == pytest.approx(second, abs=1e-5)
     assert joined[:5] != pytest.approx(first[:5], abs=1e-2), "a text that goes on is no neighbour"
     assert joined[6:] == pytest.approx(first[6:], abs=1e-5), "behind the end of the document there is another one"
 
 
 def test_without_boundaries_they_would(context: ForkServerContext) -> None:
-    first, second, _ = call(context, losses, Routing.SIGMOID, False)
+    first, second, _ = call(context, losses, ScoringFunc.SIGMOID, False)
     assert first != pytest.approx(second, abs=1e-2)
 
 

@@ -10,7 +10,7 @@ import torch
 from transformers.models.deepseek_v2.modeling_deepseek_v2 import DeepseekV2TopkRouter
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkRouter
 
-from ciuic_api.training.model import Model, Routing
+from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.model.build import build_model, routers, token_losses, transformers_config
 from ciuic_trainer.train.model.moe_balance import ExpertBalance, imbalance
@@ -20,15 +20,15 @@ pytestmark = pytest.mark.component
 SAMPLES, TOKENS, EXPERTS, CHOSEN = 3, 16, 8, 2
 
 
-def router(routing: Routing) -> tuple[Any, torch.Tensor]:
+def router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
     """One that prefers the first experts, and what it is asked."""
     torch.manual_seed(0)
-    config = transformers_config(Model(routing=routing), TOKENS)
-    made = (DeepseekV3TopkRouter if routing is Routing.SIGMOID else DeepseekV2TopkRouter)(config)
+    config = transformers_config(Model(scoring_func=scoring_func), TOKENS)
+    made = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
     hidden = torch.randn(SAMPLES * TOKENS, config.hidden_size) + 1
     torch.nn.init.normal_(made.weight, std=0.05)
     made.weight.data += torch.linspace(0.03, -0.03, EXPERTS).unsqueeze(1)
-    if routing is Routing.SIGMOID:
+    if scoring_func is ScoringFunc.SIGMOID:
         torch.nn.init.normal_(made.e_score_correction_bias)
     return made, hidden
 
@@ -68,16 +68,18 @@ def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(
-    ("routing", "holders", "paper"),
+    ("scoring_func", "holders", "paper"),
     [
-        (Routing.SOFTMAX, 1, of_v2),
-        (Routing.SOFTMAX, 2, of_v2_on_two_devices),
-        (Routing.SIGMOID, 1, of_v3),
-        (Routing.SIGMOID, 2, of_v3),
+        (ScoringFunc.SOFTMAX, 1, of_v2),
+        (ScoringFunc.SOFTMAX, 2, of_v2_on_two_devices),
+        (ScoringFunc.SIGMOID, 1, of_v3),
+        (ScoringFunc.SIGMOID, 2, of_v3),
     ],
 )
-def test_it_is_the_loss_of_the_paper(routing: Routing, holders: int, paper: Callable[..., torch.Tensor]) -> None:
-    made, hidden = router(routing)
+def test_it_is_the_loss_of_the_paper(
+    scoring_func: ScoringFunc, holders: int, paper: Callable[..., torch.Tensor]
+) -> None:
+    made, hidden = router(scoring_func)
     logits, _, chosen = made(hidden)
     ours = imbalance(made, logits, chosen, SAMPLES, holders)
     theirs = sum((paper(*one) for one in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(()))
@@ -87,10 +89,10 @@ def test_it_is_the_loss_of_the_paper(routing: Routing, holders: int, paper: Call
     torch.testing.assert_close(gradients[0], gradients[1], rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.parametrize("routing", Routing)
-def test_a_skewed_router_becomes_more_even(routing: Routing) -> None:
-    made, hidden = router(routing)
-    if routing is Routing.SIGMOID:
+@pytest.mark.parametrize("scoring_func", ScoringFunc)
+def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
+    made, hidden = router(scoring_func)
+    if scoring_func is ScoringFunc.SIGMOID:
         torch.nn.init.zeros_(made.e_score_correction_bias)
     busiest = []
     optimizer = torch.optim.SGD(made.parameters(), lr=0.02)
@@ -128,8 +130,8 @@ def test_a_preset_is_balanced_as_it_was_trained() -> None:
 
     assert factor() == 0
     assert factor(model={"preset": "DeepSeek-V2"}) == 0.003
-    assert factor(model={"preset": "DeepSeek-V2"}, balanceFactor=0) == 0
-    assert factor(balanceFactor=0.5) == 0.5
+    assert factor(model={"preset": "DeepSeek-V2"}, auxLossCoefficient=0) == 0
+    assert factor(auxLossCoefficient=0.5) == 0.5
 
 
 @pytest.fixture

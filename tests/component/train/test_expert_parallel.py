@@ -18,7 +18,7 @@ pytestmark = pytest.mark.component
 
 @pytest.mark.parametrize(
     "balanced",
-    [{"balanceFactor": 0.01}, {"model": {"routing": "Softmax"}, "balanceFactor": 0}],
+    [{"auxLossCoefficient": 0.01}, {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}],
     ids=["of V3", "of V2"],
 )
 def test_it_goes_on_from_a_checkpoint_that_was_made_without_it(

@@ -86,7 +86,7 @@ def test_the_model_is_known_from_the_manifest() -> None:
     fields = {
         "steps": 9,
         "sequenceLength": 32,
-        "model": {"layers": 2},
+        "model": {"numHiddenLayers": 2},
         "data": {"sources": [{"path": "/a"}, {"path": "/b"}]},
     }
     training = Training.model_validate(fields)

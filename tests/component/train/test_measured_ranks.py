@@ -1,4 +1,4 @@
-"""`measureRanks`: a rank whose device is slower gets fewer samples of each micro-step, and all ranks know it."""
+"""`autoRankWeights`: a rank whose device is slower gets fewer samples of each micro-step, and all ranks know it."""
 
 import importlib
 import os
@@ -30,7 +30,7 @@ def slow_down_rank_1() -> None:
 def test_what_was_measured_with_is_not_trained_with(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Below stage 3 weights stay gathered from one pass to the next: those of a new model, when another is restored."""
     below = {"zero_optimization": {"stage": 2}}
-    fields = training(data, measureRanks=True, deepspeed=below, **LITTLE | {"steps": 12})
+    fields = training(data, autoRankWeights=True, deepspeed=below, **LITTLE | {"steps": 12})
     with job(context, tmp_path, fields, memory_every=10) as running:
         first = running.start(1)
         assert first.wait() == (0, 0), first.outputs()
@@ -42,7 +42,7 @@ def test_what_was_measured_with_is_not_trained_with(context: ForkServerContext, 
 
 
 def test_a_slow_rank_gets_fewer_samples(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    fields = training(data, measureRanks=True, microBatchSize=4, **LITTLE | {"steps": 2})
+    fields = training(data, autoRankWeights=True, microBatchSize=4, **LITTLE | {"steps": 2})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=slow_down_rank_1)
         assert attempt.wait() == (0, 0), attempt.outputs()

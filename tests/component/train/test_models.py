@@ -30,7 +30,7 @@ SIZES = {
     "intermediate_size": 128,
 }
 MODELS: dict[str, dict[str, Any]] = {
-    "softmax": {"routing": "Softmax"},
+    "softmax": {"scoringFunc": "softmax"},
     "softmax as in V2-Lite": LIKE_V2_LITE,
     "llama": {"parameters": 250_000, "config": {"model_type": "llama", "tie_word_embeddings": True, **SIZES}},
     "gemma3": {"parameters": 250_000, "config": {"model_type": "gemma3_text", **SIZES}},
@@ -45,8 +45,8 @@ MODELS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("name", MODELS)
 def test_it_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
-    balance = 0.003 if "routing" in MODELS[name] else None
-    fields = training(data, model=MODELS[name], precision="bf16", balanceFactor=balance, **LITTLE)
+    balance = 0.003 if "scoringFunc" in MODELS[name] else None
+    fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **LITTLE)
     with job(context, tmp_path, fields, memory_every=MIDDLE) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -120,9 +120,7 @@ def test_it_begins_with_pretrained_weights(
 def test_what_does_not_fit_is_refused_before_anything_is_built(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    fields = training(
-        data, model={"preset": "DeepSeek-V2-Lite", "vocabularySize": 200_000}, sequenceLength=4096, **LITTLE
-    )
+    fields = training(data, model={"preset": "DeepSeek-V2-Lite", "vocabSize": 200_000}, sequenceLength=4096, **LITTLE)
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()

@@ -23,13 +23,19 @@ from tests.support.processes.ranks import Attempt, Job, job
 
 pytestmark = pytest.mark.component
 
-MODEL = {"hiddenSize": 384, "layers": 1, "denseSize": 2048}
+MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}
 """4 million parameters: enough for what is counted to be more than what is not."""
 CASES: dict[str, dict[str, Any]] = {
     "stage 3": {"deepspeed": {"zero_optimization": {"stage": 3}}},
     "stage 2": {"deepspeed": {"zero_optimization": {"stage": 2}}},
     "experts larger than a bucket": {
-        "model": {"hiddenSize": 384, "layers": 1, "denseLayers": 0, "routedExperts": 32, "expertSize": 640},
+        "model": {
+            "hiddenSize": 384,
+            "numHiddenLayers": 1,
+            "firstKDenseReplace": 0,
+            "nRoutedExperts": 32,
+            "moeIntermediateSize": 640,
+        },
         "sequenceLength": 16,
         "deepspeed": {"bf16": {"enabled": True}, "zero_optimization": {"stage": 3, "reduce_bucket_size": 5e5}},
     },

@@ -16,10 +16,10 @@ PACKAGES = ("wandb==0.31.0", "mlflow==3.18.0")
 WRITE = """
 import sys
 from pathlib import Path
-from ciuic_api.training.spec import LogFiles
+from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.train.metrics.trackers import open_trackers
 
-trackers = open_trackers((LogFiles.WANDB, LogFiles.MLFLOW), Path(sys.argv[1]), "team/tiny", 1)
+trackers = open_trackers((TrackerKind.WANDB, TrackerKind.MLFLOW), Path(sys.argv[1]), "team/tiny", 1)
 for step in (1, 2):
     for tracker in trackers:
         tracker.add(step, {"train/loss": 4.0 / step})

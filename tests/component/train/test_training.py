@@ -43,7 +43,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
         "data": {"path": str(data)},
         "gradientAccumulation": 2,
         "accumulation": {"mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
-        "learningRate": {"warmup": "LayerWise", "adaptive": ADAPTIVE},
+        "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": ADAPTIVE},
         "eval": {"everySteps": 20, "batches": 2},
     } | changes
 
@@ -54,7 +54,7 @@ def clean(
 ) -> Iterator[tuple[Job, Attempt]]:
     """A run that nothing disturbed."""
     folder = tmp_path_factory.mktemp("clean")
-    fields = training(data, logFiles=["JsonLines", "TensorBoard"])
+    fields = training(data, trackers=["JsonLines", "TensorBoard"])
     with job(context, folder, fields, memory_every=10, checkpoint_every=STEPS) as running:
         attempt = running.start(1, log_folder=folder / "logs")
         assert attempt.wait() == (0, 0), attempt.outputs()

@@ -18,7 +18,7 @@ from ciuic_trainer.train.model.build import transformers_config
 
 pytestmark = pytest.mark.component
 
-LIKE_V2_LITE: dict[str, object] = {"routing": "Softmax", "queryRank": 0, "expertGroups": 1, "topGroups": 1}
+LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
 """The one preset whose queries are not compressed, and whose experts are not in groups."""
 
 
@@ -43,7 +43,7 @@ def test_deepseek_v3_is_the_published_one() -> None:
     assert unlike <= {"use_cache", "num_nextn_predict_layers"}, unlike
 
 
-@pytest.mark.parametrize("fields", [{"routing": "Sigmoid"}, {"routing": "Softmax"}, LIKE_V2_LITE])
+@pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
 def test_operations_are_those_that_torch_counts(fields: dict[str, object]) -> None:
     samples, length = 2, 96
     model = Model.model_validate(fields)
@@ -169,6 +169,6 @@ def test_unusable_overrides_are_rejected_by_name(
 
 def test_routing_must_match_the_pretrained_model(tmp_path: Path) -> None:
     transformers_config(Model.model_validate(LIKE_V2_LITE), 64).save_pretrained(tmp_path)
-    model = Model.model_validate(LIKE_V2_LITE | {"routing": "Sigmoid", "pretrained": str(tmp_path)})
-    with pytest.raises(ConfigurationError, match=r"training.model.routing is Sigmoid, .* has deepseek_v2"):
+    model = Model.model_validate(LIKE_V2_LITE | {"scoringFunc": "sigmoid", "pretrained": str(tmp_path)})
+    with pytest.raises(ConfigurationError, match=r"training.model.scoringFunc is sigmoid, .* has deepseek_v2"):
         transformers_config(model, 64, tmp_path)

@@ -278,7 +278,7 @@ def checkpoint(run: str) -> dict[str, Any]:
         "run": run,
         "secretName": "s3",
         "s3": {"endpoint": S3_ENDPOINT, "region": "us-east-1", "pathStyle": True},
-        "every": {"steps": 10},
+        "everySteps": 10,
         "memory": {"everySteps": 2},
     }
 

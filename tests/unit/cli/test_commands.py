@@ -155,7 +155,7 @@ def test_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, parts = api.requests[-1]
     assert "spec" not in parts["body"]
     assert parts["body"]["metadata"]["uid"] == load("running")["job"]["metadata"]["uid"]
-    assert list(parts["body"]["metadata"]["annotations"]) == ["ciuic.io/restart-asked"]
+    assert list(parts["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,9 @@ EXAMPLE = ROOT / "deploy/examples/deepseekjob.yaml"
 
 
 def training(**rate: Any) -> Training:
-    return Training.model_validate({"steps": 100, "model": {"layers": 4}, "learningRate": {"peak": 1.0, **rate}})
+    return Training.model_validate(
+        {"steps": 100, "model": {"numHiddenLayers": 4}, "learningRate": {"peak": 1.0, **rate}}
+    )
 
 
 def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
@@ -40,7 +42,7 @@ def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
 
 
 def test_the_series_are_the_rates_of_the_trainer() -> None:
-    chosen = training(warmup="LayerWise", warmupSteps=40, curve="Annealing")
+    chosen = training(warmup="LayerWise", warmupSteps=40, schedule="QuarterCosine")
     found = plan(chosen, points=100)
     assert [series.label for series in found.series] == ["layer 1", "layer 3", "layer 4"]
     for series, warmup in zip(found.series, (10, 30, 40), strict=True):
@@ -50,7 +52,7 @@ def test_the_series_are_the_rates_of_the_trainer() -> None:
 
 
 def test_what_the_controller_can_make_of_it_is_drawn_too() -> None:
-    found = plan(training(adaptive={"floor": 0.25}), points=100)
+    found = plan(training(reduceOnPlateau={"floor": 0.25}), points=100)
     assert found.at(50)[1] == found.at(50)[0] * 0.25
 
 
@@ -62,7 +64,7 @@ def test_odd_lengths_can_be_drawn(steps: int, warmup: int) -> None:
 
 
 def test_the_terminal_shows_the_shape() -> None:
-    """A curve that only falls has its highest dots on the left and its lowest on the right."""
+    """A schedule that only falls has its highest dots on the left and its lowest on the right."""
     chosen = training(warmupSteps=0, minRatio=0)
     rows = lr_terminal.terminal(plan(chosen, points=100), columns=40, rows=8).plain.splitlines()[:8]
     heights = [next(row for row in range(8) if rows[row].partition("│")[2][column] != " ") for column in range(40)]
@@ -113,11 +115,11 @@ def test_a_file_comes_by_a_pipe_and_a_terminal_may_lack_characters() -> None:
     [
         ([None], [], "holds no job with spec.training"),
         (
-            [{"steps": 5, "learningRate": {"curv": "Cosine"}}],
+            [{"steps": 5, "learningRate": {"schedul": "Cosine"}}],
             [],
-            "spec.training.learningRate.curv .* did you mean curve",
+            "spec.training.learningRate.schedul .* did you mean schedule",
         ),
-        ([{"steps": 5, "learningRate": {"curve": "cosine"}}], [], "spec.training.learningRate.curve is 'cosine'"),
+        ([{"steps": 5, "learningRate": {"schedule": "cosine"}}], [], "spec.training.learningRate.schedule is 'cosine'"),
         ([{"steps": 5}, {"steps": 6}], ["--draw", "x.svg"], "2 jobs and --draw names one file"),
         ([{"steps": 5}], ["--draw", "x.jpg"], "let its name end with .png or .svg"),
     ],

@@ -69,8 +69,8 @@ def test_what_auto_will_take_is_not_known() -> None:
 def test_numbers_out_of_their_bounds() -> None:
     """The server says what is wrong with them; `lr` asks none."""
     assert memory(JOB) is not None and memory(changed(nodes=0)) is None
-    with pytest.raises(CliError, match=r"training\.model\.layers must be from 1 to 512"):
-        training(changed(training={"steps": 10, "model": {"layers": 0}}))
+    with pytest.raises(CliError, match=r"training\.model\.numHiddenLayers must be from 1 to 512"):
+        training(changed(training={"steps": 10, "model": {"numHiddenLayers": 0}}))
 
 
 def test_a_model_whose_layers_no_rank_can_gather() -> None:

@@ -48,7 +48,7 @@ class Case:
 
 THREE = dict.fromkeys((1, 2, 3), 60.0)
 TELLS = replace(job(status()), spec=spec(watchdog={"mode": "Notify"}))
-REPLACES = replace(job(status()), spec=spec(watchdog={"mode": "Notify", "modes": {"lostPod": "Act"}}))
+REPLACES = replace(job(status()), spec=spec(watchdog={"mode": "Notify", "modes": {"lostPod": "Restart"}}))
 CASES = (
     Case("all are heard", ring_of(3, {}, {})),
     Case("nobody hears it", ring_of(2, {1: 11.0}, {1: 10.0}), (1,)),

@@ -3,7 +3,7 @@
 import pytest
 
 from ciuic_api.training.compatibility import contract
-from ciuic_api.training.model import PRESETS, Model, Preset, Routing
+from ciuic_api.training.model import PRESETS, Model, Preset, ScoringFunc
 from ciuic_api.training.spec import Training
 
 
@@ -12,8 +12,14 @@ def test_the_largest_has_its_published_size() -> None:
 
 
 def test_what_is_given_wins_and_the_rest_is_the_presets() -> None:
-    architecture = Model(preset=Preset.DEEPSEEK_V2_LITE, layers=4, routing=Routing.SIGMOID).architecture()
-    assert (architecture.layers, architecture.routing, architecture.hidden_size) == (4, Routing.SIGMOID, 2048)
+    architecture = Model(
+        preset=Preset.DEEPSEEK_V2_LITE, num_hidden_layers=4, scoring_func=ScoringFunc.SIGMOID
+    ).architecture()
+    assert (architecture.num_hidden_layers, architecture.scoring_func, architecture.hidden_size) == (
+        4,
+        ScoringFunc.SIGMOID,
+        2048,
+    )
     assert Model().architecture() == PRESETS[Preset.TINY]
 
 
@@ -21,4 +27,4 @@ def test_checkpoints_fit_a_model_that_is_written_in_another_way() -> None:
     def of(**model: object) -> str:
         return contract(Training.model_validate({"steps": 1, "model": model}))
 
-    assert of(preset="Tiny") == of() == of(layers=3) != of(layers=4)
+    assert of(preset="Tiny") == of() == of(num_hidden_layers=3) != of(num_hidden_layers=4)

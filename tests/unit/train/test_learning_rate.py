@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.learning_rate import Adaptive, Band, LearningRate, bands, learning_rate, warmup_steps
+from ciuic_api.training.learning_rate import Band, LearningRate, ReduceOnPlateau, bands, learning_rate, warmup_steps
 from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
 
 STEPS = 110
@@ -16,7 +16,7 @@ def config(**fields: Any) -> LearningRate:
 
 
 @pytest.mark.parametrize(
-    ("curve", "step", "rate"),
+    ("schedule", "step", "rate"),
     [
         pytest.param("Cosine", 1, 0.1, id="the first step already moves"),
         pytest.param("Cosine", 10, 1.0, id="the peak ends the warm-up"),
@@ -24,22 +24,22 @@ def config(**fields: Any) -> LearningRate:
         pytest.param("Cosine", 60, 0.5, id="cosine, half way between peak and end"),
         pytest.param("Cosine", 100, 0.1, id="cosine, already at its lowest"),
         pytest.param("Cosine", 110, 0.1, id="cosine, the last step"),
-        pytest.param("Annealing", 5, 0.5, id="annealing warms up alike"),
-        pytest.param("Annealing", 60, math.cos(math.pi / 4), id="annealing, half way"),
-        pytest.param("Annealing", 110, 0.1, id="annealing, the last step"),
-        pytest.param("Published", 5, 0.1, id="as published, before it begins"),
-        pytest.param("Published", 60, math.cos(math.pi / 4), id="as published, half way"),
-        pytest.param("Published", 109, math.cos(math.pi * 0.01 / 2), id="as published, it rises"),
-        pytest.param("Published", 110, 1.0, id="as published, the peak ends it"),
+        pytest.param("QuarterCosine", 5, 0.5, id="annealing warms up alike"),
+        pytest.param("QuarterCosine", 60, math.cos(math.pi / 4), id="annealing, half way"),
+        pytest.param("QuarterCosine", 110, 0.1, id="annealing, the last step"),
+        pytest.param("RisingCosine", 5, 0.1, id="as published, before it begins"),
+        pytest.param("RisingCosine", 60, math.cos(math.pi / 4), id="as published, half way"),
+        pytest.param("RisingCosine", 109, math.cos(math.pi * 0.01 / 2), id="as published, it rises"),
+        pytest.param("RisingCosine", 110, 1.0, id="as published, the peak ends it"),
     ],
 )
-def test_rate(curve: str, step: int, rate: float) -> None:
-    assert learning_rate(config(curve=curve), step, STEPS, warmup=10) == pytest.approx(rate)
+def test_rate(schedule: str, step: int, rate: float) -> None:
+    assert learning_rate(config(schedule=schedule), step, STEPS, warmup=10) == pytest.approx(rate)
 
 
-@pytest.mark.parametrize("curve", ["Cosine", "Annealing"])
-def test_it_rises_then_falls(curve: str) -> None:
-    rates = [learning_rate(config(curve=curve), step, STEPS, warmup=10) for step in range(1, 111)]
+@pytest.mark.parametrize("schedule", ["Cosine", "QuarterCosine"])
+def test_it_rises_then_falls(schedule: str) -> None:
+    rates = [learning_rate(config(schedule=schedule), step, STEPS, warmup=10) for step in range(1, 111)]
     assert rates[:10] == sorted(rates[:10]) and rates[9:] == sorted(rates[9:], reverse=True)
 
 
@@ -53,7 +53,7 @@ def test_a_warmup_longer_than_the_training() -> None:
 
 
 def test_layers_warm_up_one_after_the_other() -> None:
-    """w_i = i * total / layers, and the curve of each begins at its own w_i."""
+    """w_i = i * total / layers, and the schedule of each begins at its own w_i."""
     chosen = config(warmup="LayerWise", warmupSteps=40)
     assert bands(chosen, 4) == (Band(1, 1), Band(2, 2), Band(3, 3), Band(4, 4))
     warmups = [warmup_steps(chosen, band, 4) for band in bands(chosen, 4)]
@@ -79,7 +79,7 @@ def test_bands_hold_every_layer_once_and_make_32_groups_at_most(layers: int) -> 
     assert warmup_steps(config(warmup="LayerWise"), found[-1], layers) == 10
 
 
-ADAPTIVE = Adaptive(window_steps=2, min_improvement=0.1, factor=0.5, floor=0.2)
+ADAPTIVE = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floor=0.2)
 
 
 @pytest.mark.parametrize(

@@ -147,5 +147,5 @@ def test_large_mixtures_need_expert_parallelism() -> None:
     sentence = too_large(training(model={"preset": "DeepSeek-V3"}), 512) or ""
     assert sentence.startswith("training.model has 671 billion parameters: above 30 it needs expert parallelism")
     assert too_large(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
-    assert too_large(training(model={"preset": "DeepSeek-V3", "layers": 4}), 512) is None
+    assert too_large(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
     assert too_large(training(), 8) is None

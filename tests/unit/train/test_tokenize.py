@@ -142,7 +142,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     text = lines_file(tmp_path / "a.jsonl")
     main([str(text), str(tmp_path / "out"), "--vocabulary", "300", "--held-out-every", "4"])
     said = capsys.readouterr().out
-    assert f"training.data.path: {tmp_path / 'out'}, training.model.vocabularySize: at least 2" in said
+    assert f"training.data.path: {tmp_path / 'out'}, training.model.vocabSize: at least 2" in said
     assert END_TOKEN in (tmp_path / "out" / TOKENIZER).read_text()
     with pytest.raises(SystemExit, match=r"error: .*nowhere cannot be read"):
         main([str(tmp_path / "nowhere"), str(tmp_path / "out")])

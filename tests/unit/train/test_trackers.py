@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.spec import LogFiles
+from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.metrics import rotating_file
 from ciuic_trainer.train.metrics.log import Log
@@ -35,9 +35,9 @@ def test_only_numbers_make_curves() -> None:
 
 
 def test_a_missing_library_is_named(tmp_path: Path) -> None:
-    assert open_trackers((LogFiles.JSON_LINES,), tmp_path, "team/tiny", 1) == []
+    assert open_trackers((TrackerKind.JSON_LINES,), tmp_path, "team/tiny", 1) == []
     with pytest.raises(ConfigurationError, match="needs the Python package wandb"):
-        open_trackers((LogFiles.WANDB,), tmp_path, "team/tiny", 1)
+        open_trackers((TrackerKind.WANDB,), tmp_path, "team/tiny", 1)
 
 
 def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,7 +49,7 @@ def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, m
     monkeypatch.setattr(EventFile, "add", fail)
     (tmp_path / "rank-00000.jsonl").symlink_to("/dev/full")
     env: Any = SimpleNamespace(attempt=1, rank=0, log_folder=tmp_path, job="team/tiny")
-    log = Log(env, {}, out := io.StringIO(), (LogFiles.JSON_LINES, LogFiles.TENSORBOARD))
+    log = Log(env, {}, out := io.StringIO(), (TrackerKind.JSON_LINES, TrackerKind.TENSORBOARD))
     for step in (1, 2):
         log.record("step", step=step, loss=2.5)
     assert [line.partition(", training goes on: ")[0] for line in out.getvalue().splitlines()] == [
@@ -118,7 +118,7 @@ def test_the_checksum_is_the_one_that_others_compute() -> None:
 
 
 def test_curves_for_tensorboard_are_read_back(tmp_path: Path) -> None:
-    (tracker,) = open_trackers((LogFiles.TENSORBOARD,), tmp_path, "team/tiny", 1)
+    (tracker,) = open_trackers((TrackerKind.TENSORBOARD,), tmp_path, "team/tiny", 1)
     tracker.add(7, {"train/loss": 2.5, "train/applied": 1.0})
     tracker.add(300, {"eval/loss": -0.125})
     (file,) = (tmp_path / "tensorboard").iterdir()

@@ -18,7 +18,7 @@ import torch
 from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
-from ciuic_api.training.model import Model, Routing
+from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
 from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse
@@ -93,25 +93,25 @@ def _decode_model(stored: dict[str, Any]) -> Model:
     if "config" in stored:
         return Model(config=stored["config"], pretrained=stored.get("pretrained"))
     return Model(
-        vocabulary_size=stored["vocab_size"],
+        vocab_size=stored["vocab_size"],
         hidden_size=stored["hidden_size"],
-        dense_size=stored["intermediate_size"],
-        expert_size=stored["moe_intermediate_size"],
-        layers=stored["num_hidden_layers"],
-        attention_heads=stored["num_attention_heads"],
-        shared_experts=stored["n_shared_experts"],
-        routed_experts=stored["n_routed_experts"],
-        experts_per_token=stored["num_experts_per_tok"],
-        expert_groups=stored["n_group"],
-        top_groups=stored["topk_group"],
-        routed_scale=stored["routed_scaling_factor"],
-        dense_layers=stored["first_k_dense_replace"],
-        query_rank=stored["q_lora_rank"] or 0,
-        key_value_rank=stored["kv_lora_rank"],
-        query_rope_size=stored["qk_rope_head_dim"],
-        query_nope_size=stored["qk_nope_head_dim"],
-        value_size=stored["v_head_dim"],
-        routing=Routing(stored["scoring_func"].capitalize()),
+        intermediate_size=stored["intermediate_size"],
+        moe_intermediate_size=stored["moe_intermediate_size"],
+        num_hidden_layers=stored["num_hidden_layers"],
+        num_attention_heads=stored["num_attention_heads"],
+        n_shared_experts=stored["n_shared_experts"],
+        n_routed_experts=stored["n_routed_experts"],
+        num_experts_per_tok=stored["num_experts_per_tok"],
+        n_group=stored["n_group"],
+        topk_group=stored["topk_group"],
+        routed_scaling_factor=stored["routed_scaling_factor"],
+        first_k_dense_replace=stored["first_k_dense_replace"],
+        q_lora_rank=stored["q_lora_rank"] or 0,
+        kv_lora_rank=stored["kv_lora_rank"],
+        qk_rope_head_dim=stored["qk_rope_head_dim"],
+        qk_nope_head_dim=stored["qk_nope_head_dim"],
+        v_head_dim=stored["v_head_dim"],
+        scoring_func=ScoringFunc(stored["scoring_func"]),
         pretrained=stored.get("pretrained"),
     )
 

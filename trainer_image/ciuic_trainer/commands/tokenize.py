@@ -195,7 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(f"error: {error}")
     for split in Split:
         print(f"{split}: {manifest.tokens(split):,} tokens")
-    print(f"training.data.path: {options.folder}, training.model.vocabularySize: at least {manifest.vocabulary_size}")
+    print(f"training.data.path: {options.folder}, training.model.vocabSize: at least {manifest.vocabulary_size}")
 
 
 if __name__ == "__main__":

@@ -76,7 +76,7 @@ class RankEnv:
     listener: int | None = None
     """Of rank 0: the descriptor of a socket that listens at the master's address already. The other ranks may be there first."""
     log_folder: Path = Path("logs")
-    """For what `training.logFiles` asks for; the agent brings it to S3."""
+    """For what `training.trackers` asks for; the agent brings it to S3."""
 
     def to_environ(self) -> dict[str, str]:
         env = {

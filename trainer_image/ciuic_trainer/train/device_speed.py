@@ -1,4 +1,4 @@
-"""How fast the ranks are beside each other, for `training.measureRanks`. Called by the loop before the first step.
+"""How fast the ranks are beside each other, for `training.autoRankWeights`. Called by the loop before the first step.
 
 How long steps take does not show it, as all wait for the slowest: so what counts is each rank's own part of a few forward
 passes over the same tokens. Later steps change nothing: weights that followed whatever disturbs a step would change how sums

@@ -79,7 +79,7 @@ class Trainer:
         self.env = env
         self.progress = ProgressWriter(env.progress_file, env.attempt)
         self.sender = Sender(env.messages_socket)
-        self.log = Log(env, os.environ, sys.stdout, training.log_files)
+        self.log = Log(env, os.environ, sys.stdout, training.trackers)
         self.start_time = time.monotonic()
         self.state = TrainState()
 
@@ -204,7 +204,7 @@ class Trainer:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
         own_work = OwnWork(self.engine, self.device)
         speeds = None
-        if self.training.measure_ranks:
+        if self.training.auto_rank_weights:
             with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
                 speeds = speeds_of_ranks(self.engine, own_work, self.training, self.device)
         self.stepper = Stepper(
@@ -292,7 +292,7 @@ class Trainer:
     def _reduce_lr_on_plateau(self, loss: float) -> None:
         state = self.state
         previous_factor = state.annealing.factor
-        state.annealing = observe(self.training.learning_rate.adaptive, state.annealing, loss)
+        state.annealing = observe(self.training.learning_rate.reduce_on_plateau, state.annealing, loss)
         factor = state.annealing.factor
         if factor != previous_factor:
             self.log.record("annealed", step=state.step, factor=factor)
@@ -403,7 +403,7 @@ def apply_spec_changes(
         state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
     state.held_out_samples = held_out_samples
     state.guard = gone_back(state.guard, skips, state.step)
-    if training.learning_rate.adaptive is None:
+    if training.learning_rate.reduce_on_plateau is None:
         state.annealing = Annealing()
 
 

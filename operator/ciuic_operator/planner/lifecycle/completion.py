@@ -1,7 +1,7 @@
 """Rules about the end of a job: deleted, finished, over its deadline, done. Pure."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.job import CleanPods
+from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId, counts
 from ciuic_api.wire.messages import AgentState, Report
@@ -29,7 +29,7 @@ def finished(world: World) -> Plan:
     """Agents end by directive, so that pods keep their logs; those that can not hear are deleted after a while."""
     job, status = world.job, world.job.status
     over = seconds_since(status.finished_at, world.now)
-    ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pods
+    ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
     actions: list[Action] = []
     uploads = over <= finish_seconds(status) and any(_uploads(world, pod) for pod in world.living)
     if ttl is not None and over >= ttl and not uploads:
@@ -37,8 +37,8 @@ def finished(world: World) -> Plan:
     for pod in world.pods:
         ended = pod.phase in ("Succeeded", "Failed")
         patience = FINISH_LIMIT_SECONDS + (finish_seconds(status) if _uploads(world, pod) else 0)
-        lingers = clean is not CleanPods.NONE and not ended and over > patience
-        if not pod.deleting and ((clean is CleanPods.ALL and ended) or lingers):
+        lingers = clean is not CleanPodPolicy.NONE and not ended and over > patience
+        if not pod.deleting and ((clean is CleanPodPolicy.ALL and ended) or lingers):
             actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has ended"))
     living = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
     recheck = FINISH_LIMIT_SECONDS / 2 if living else 3600.0

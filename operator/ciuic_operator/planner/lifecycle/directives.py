@@ -5,7 +5,7 @@ import hmac
 from msgspec.structs import replace
 
 from ciuic_api.names import SPARE
-from ciuic_api.spec.job import CleanPods
+from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, Keep, LogPattern, Neighbour, Owner, Restore
@@ -83,7 +83,7 @@ def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
     run = first.run if first is not None else None
     over = status.state in TERMINAL
     suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
-    finish = over and job.spec.run_policy.clean_pods is not CleanPods.NONE
+    finish = over and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
     return Directive(
         attempt=status.attempt,
         run=status.released and not over and not suspending,

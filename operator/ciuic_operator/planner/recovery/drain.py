@@ -22,7 +22,7 @@ TOO_EARLY = (Phase.INIT, Phase.RESTORE)
 def leaving(world: World) -> Plan | None:
     """Whoever takes a node away soon may do so without a word to its pods. Before ranks run, it is one to keep off like others."""
     status = world.job.status
-    if not world.job.ends_living_ranks(Judgement.LEAVING_NODE):
+    if not world.job.ends_living_ranks(Judgement.NODE_TERMINATION):
         return None
     taints = {name: node.leaving for name, node in world.nodes.items() if node.leaving}
     going = [(pod, taints[pod.node]) for pod in world.current.values() if pod.node in taints] if taints else []

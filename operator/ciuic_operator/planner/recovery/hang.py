@@ -201,7 +201,7 @@ def _storage_is_away(world: World, stacks: list[Stack], verdict: hang_attributio
     """No restart brings it back, and three would end the job. Where a single pod of several waits it is the pod's own fault,
     and what a script does in its phase `data` may be anything."""
     spec = world.job.spec
-    if spec.training is None or world.job.watching.deadlines.data is not None:
+    if spec.training is None or world.job.watching.timeouts.data_seconds is not None:
         return False
     if len({rank // spec.ranks_per_node for rank in hang_attribution.wait_for_storage(stacks)}) >= min(2, spec.nodes):
         return True

@@ -84,7 +84,7 @@ def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tupl
     metrics = world.reports[0].metrics if 0 in world.reports else None
     pace = (metrics.steps_per_second if metrics is not None else None) or 0.0
     slow = behind >= STALE_SECONDS * pace and any(one.reason == UploadHealth.SLOW for one in status.conditions)
-    if checkpoint is None or behind < (1 if slow else 2) * checkpoint.every.steps:
+    if checkpoint is None or behind < (1 if slow else 2) * checkpoint.every_steps:
         return UploadHealth.HEALTHY, ""
     waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
     if waiting > STALE_SECONDS or slow:

@@ -6,7 +6,7 @@ import pytest
 
 from ciuic_api.schema import without_nulls
 from ciuic_api.training.compatibility import contract, difference
-from ciuic_api.training.model import SIZES, Model, Routing
+from ciuic_api.training.model import SIZES, Model, ScoringFunc
 from ciuic_api.training.spec import Training
 
 OURS = contract(Training(steps=100))
@@ -23,7 +23,8 @@ def test_what_may_change_changes_nothing() -> None:
 def test_what_differs_is_named_with_both_values() -> None:
     assert difference(of(seed=43), OURS) == "seed is 43 in the checkpoint and 42 in this job"
     assert (
-        difference(of(model={"layers": 4}), OURS) == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
+        difference(of(model={"numHiddenLayers": 4}), OURS)
+        == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
     )
 
 
@@ -42,7 +43,7 @@ def test_null_is_a_value_in_config_json() -> None:
 
 
 def test_many_differences_are_counted() -> None:
-    told = difference(of(seed=1, model={"layers": 4, "hiddenSize": 128, "vocabularySize": 512}), OURS)
+    told = difference(of(seed=1, model={"numHiddenLayers": 4, "hiddenSize": 128, "vocabSize": 512}), OURS)
     assert told.count(" in the checkpoint and ") == 3 and told.endswith("; and 1 more")
 
 
@@ -65,7 +66,7 @@ def test_new_model_field_with_a_default_does_not_change_the_key() -> None:
 @pytest.mark.parametrize("name", SIZES)
 def test_every_architecture_field_changes_the_key(name: str) -> None:
     default = getattr(Model().architecture(), name)
-    value = Routing.SOFTMAX if default is Routing.SIGMOID else default * 2
+    value = ScoringFunc.SOFTMAX if default is ScoringFunc.SIGMOID else default * 2
     assert difference(of(model={name: value}), OURS)
 
 

@@ -83,7 +83,7 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
         trainer(resources={"limits": {"cpu": 0.5, "memory": 1e9}, "requests": None}),
         trainer(readinessProbe={"httpGet": {"port": 80}}, livenessProbe={"exec": {"command": ["true"]}}),
         pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
-        model(layers=6),
+        model(numHiddenLayers=6),
         {"nodes": 4096, "training": {"steps": 1, "rankWeights": [1000] * 4096}},
     ],
 )

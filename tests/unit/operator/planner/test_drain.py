@@ -141,7 +141,7 @@ def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason:
 
 @pytest.mark.parametrize(
     ("watchdog", "mode", "reason"),
-    [(True, "Act", Reason.LEAVING), (False, "Act", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
+    [(True, "Restart", Reason.LEAVING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
 )
 def test_a_pod_stays_on_a_leaving_node_where_living_ranks_are_left_alone(
     watchdog: bool, mode: str, reason: Reason

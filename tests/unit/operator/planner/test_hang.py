@@ -182,7 +182,7 @@ def test_storage_that_is_away_is_waited_for(
 def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> None:
     """A script's workers may be in a deadlock; and who sets a limit wants it kept."""
     reports = [stands(slot, 20_000.0, phase=Phase.DATA, evidence=seen(slot, FROM_DISK)) for slot in (0, 1)]
-    block: dict[str, Any] = {} if scripted else {"deadlines": {"data": 900}}
+    block: dict[str, Any] = {} if scripted else {"timeouts": {"dataSeconds": 900}}
     found = of(asked(), *reports, **block)
     if scripted:
         spec = found.job.spec.model_copy(update={"training": None, "command": ("python", "train.py")})
@@ -356,11 +356,11 @@ def test_a_script_may_evaluate_or_save_for_ten_minutes_without_a_word(phase: str
 
     assert script(599.0).reason is Reason.TRAINING
     assert script(601.0).reason is Reason.STALLED
-    assert script(61.0, deadlines={phase: 60}).reason is Reason.STALLED
+    assert script(61.0, timeouts={f"{phase}Seconds": 60}).reason is Reason.STALLED
 
 
 def test_a_given_deadline_counts_before_a_learned_one() -> None:
-    assert plan(of(learned(), stands(0, 11.0), stands(1, 11.0), deadlines={"step": 10})).reason is Reason.STALLED
+    assert plan(of(learned(), stands(0, 11.0), stands(1, 11.0), timeouts={"stepSeconds": 10})).reason is Reason.STALLED
 
 
 def test_before_anything_is_learned_the_limit_is_ten_minutes() -> None:

@@ -112,7 +112,7 @@ WAITED_FOR = LogSeen(name="beats", watched_seconds=61.0)
 def printed(
     rule: dict[str, Any] | None,
     lines: dict[int, LogSeen],
-    mode: str = "Act",
+    mode: str = "Restart",
     unmoved_seconds: float = 1.0,
     silent_seconds: tuple[float, float] = (0.0, 0.0),
     exit_code: int | None = None,

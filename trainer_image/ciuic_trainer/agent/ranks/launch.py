@@ -53,7 +53,7 @@ class Launch:
         self.socket_path = scratch / "messages.sock"
         self.log_folder = scratch / "logs"
         self.evidence_folder = scratch / "evidence"
-        self.log_files: list[str] = (config.training or {}).get("logFiles", [])
+        self.log_files: list[str] = (config.training or {}).get("trackers", [])
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
         scratch.mkdir(parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 
 
 def shares(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
-    """Samples of each rank. `speeds` were measured where training.measureRanks asks for it."""
+    """Samples of each rank. `speeds` were measured where training.autoRankWeights asks for it."""
     weights = speeds or training.rank_weights or (1,) * world_size
     if len(weights) != world_size:
         raise ConfigurationError(

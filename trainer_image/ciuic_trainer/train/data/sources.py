@@ -26,7 +26,7 @@ def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenF
     for files in sources:
         if files.manifest.vocabulary_size > vocabulary_size:
             raise ConfigurationError(
-                f"training.model.vocabularySize is {vocabulary_size}, the tokens of {files.name} need"
+                f"training.model.vocabSize is {vocabulary_size}, the tokens of {files.name} need"
                 f" {files.manifest.vocabulary_size}; raise it"
             )
         if files.manifest.tokenizer_crc32 != first.manifest.tokenizer_crc32:

@@ -2,7 +2,7 @@
 
 Under an agent rank 0 writes its JSON lines to stdout too. With CIUIC_JSON_LOG_DIR
 every rank writes its own to a file in that folder, `rank-00000.jsonl`, which goes on in `rank-00000.00001.jsonl` where it is large.
-So it does with JsonLines among training.logFiles, in a folder that the agent brings to S3; trackers.py writes the others.
+So it does with JsonLines among training.trackers, in a folder that the agent brings to S3; trackers.py writes the others.
 Each line has `kind`, `time` (Unix seconds), `attempt` and `rank`; the kinds are start, remark, restore, step, experts, annealed,
 accumulation, guard, guard-rate, eval, checkpoint, checkpoint-skipped, profile and end. A step has exactly one line of its kind per
 attempt.
@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TextIO
 
-from ciuic_api.training.spec import LogFiles
+from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
 
 from .rotating_file import Parts
@@ -27,12 +27,12 @@ JSON_LOG_DIR = "CIUIC_JSON_LOG_DIR"
 
 
 class Log:
-    def __init__(self, env: RankEnv, environ: Mapping[str, str], out: TextIO, wanted: tuple[LogFiles, ...]) -> None:
+    def __init__(self, env: RankEnv, environ: Mapping[str, str], out: TextIO, wanted: tuple[TrackerKind, ...]) -> None:
         self._identity = {"attempt": env.attempt, "rank": env.rank}
         self._human = out if env.rank == 0 else None
         self._out = out if env.rank == 0 and ATTEMPT in environ else None
         folders = [Path(folder) for folder in (environ.get(JSON_LOG_DIR),) if folder]
-        if LogFiles.JSON_LINES in wanted:
+        if TrackerKind.JSON_LINES in wanted:
             folders.append(env.log_folder)
         name = f"rank-{env.rank:05d}"
         self._files = [

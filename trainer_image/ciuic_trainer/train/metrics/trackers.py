@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic_api.training.spec import LogFiles
+from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 from .tensorboard import EventFile
@@ -23,7 +23,7 @@ class Tracker(Protocol):
     def add(self, step: int, numbers: Mapping[str, float]) -> None: ...
 
 
-def open_trackers(wanted: tuple[LogFiles, ...], folder: Path, job: str, attempt: int) -> list[Tracker]:
+def open_trackers(wanted: tuple[TrackerKind, ...], folder: Path, job: str, attempt: int) -> list[Tracker]:
     return [_TRACKERS[one](folder / one.value.lower(), job, attempt) for one in wanted if one in _TRACKERS]
 
 
@@ -63,10 +63,10 @@ class Mlflow:
         self._library.log_metrics(dict(numbers), step=step)
 
 
-_TRACKERS: dict[LogFiles, Callable[[Path, str, int], Tracker]] = {
-    LogFiles.TENSORBOARD: lambda folder, _job, _attempt: EventFile(folder),
-    LogFiles.WANDB: WeightsAndBiases,
-    LogFiles.MLFLOW: Mlflow,
+_TRACKERS: dict[TrackerKind, Callable[[Path, str, int], Tracker]] = {
+    TrackerKind.TENSORBOARD: lambda folder, _job, _attempt: EventFile(folder),
+    TrackerKind.WANDB: WeightsAndBiases,
+    TrackerKind.MLFLOW: Mlflow,
 }
 
 
@@ -75,6 +75,6 @@ def _library(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ConfigurationError(
-            f"training.logFiles needs the Python package {name}, which this image does not have ({error}); build one"
+            f"training.trackers needs the Python package {name}, which this image does not have ({error}); build one"
             f" FROM it with `pip install {name}`, or leave those files out"
         ) from error

@@ -19,7 +19,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Experts, DeepseekV3TopkRouter
 
 from ciuic_api.training.compatibility import encode_sizes
-from ciuic_api.training.model import MODEL_TYPES, Architecture, Model, Routing
+from ciuic_api.training.model import MODEL_TYPES, Architecture, Model, ScoringFunc
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 from .config_overrides import apply_overrides
@@ -110,11 +110,11 @@ def _require_same_architecture(model: Model, config: Any) -> None:
     else:
         architecture = model.architecture()
         expected = _deepseek_fields(architecture)
-        model_type = MODEL_TYPES[architecture.routing]
+        model_type = MODEL_TYPES[architecture.scoring_func]
         if config.model_type != model_type:
             raise ConfigurationError(
-                f"training.model.routing is {architecture.routing}, which requires model_type {model_type}, but"
-                f" {model.pretrained}/config.json has {config.model_type}; change routing, or describe the model with"
+                f"training.model.scoringFunc is {architecture.scoring_func}, which requires model_type {model_type}, but"
+                f" {model.pretrained}/config.json has {config.model_type}; change scoringFunc, or describe the model with"
                 " training.model.config"
             )
     for name, value in expected.items():
@@ -127,17 +127,17 @@ def _require_same_architecture(model: Model, config: Any) -> None:
 
 
 def _deepseek_fields(model: Architecture) -> dict[str, Any]:
-    return encode_sizes(model) | {"num_key_value_heads": model.attention_heads}
+    return encode_sizes(model) | {"num_key_value_heads": model.num_attention_heads}
 
 
 def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
     unlike_theirs = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
     fields = _deepseek_fields(model) | unlike_theirs
-    match model.routing:
-        case Routing.SIGMOID:
+    match model.scoring_func:
+        case ScoringFunc.SIGMOID:
             return DeepseekV3Config(**fields, num_mtp_layers=0)
-        case Routing.SOFTMAX:
-            method = "group_limited_greedy" if model.expert_groups > 1 else "greedy"
+        case ScoringFunc.SOFTMAX:
+            method = "group_limited_greedy" if model.n_group > 1 else "greedy"
             return DeepseekV2Config(**fields, topk_method=method)
 
 

@@ -1,4 +1,4 @@
-"""The controller behind `training.learningRate.adaptive`: how much less than planned the rate is, by how the loss falls.
+"""The controller behind `training.learningRate.reduceOnPlateau`: how much less than planned the rate is, by how the loss falls.
 
 Pure. The loop feeds it the mean loss of every step that was applied, which is the same on all ranks, and keeps its state
 in the checkpoint, so a resumed run takes the same decisions at the same steps.
@@ -6,7 +6,7 @@ in the checkpoint, so a resumed run takes the same decisions at the same steps.
 
 import msgspec
 
-from ciuic_api.training.learning_rate import Adaptive
+from ciuic_api.training.learning_rate import ReduceOnPlateau
 
 FLAT_WINDOWS = 2
 """In a row; one alone may be chance."""
@@ -29,7 +29,7 @@ def measured_anew(state: Annealing) -> Annealing:
     return Annealing(factor=state.factor)
 
 
-def observe(config: Adaptive | None, state: Annealing, loss: float) -> Annealing:
+def observe(config: ReduceOnPlateau | None, state: Annealing, loss: float) -> Annealing:
     """After one applied step."""
     if config is None:
         return state
