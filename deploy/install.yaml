@@ -1752,12 +1752,12 @@ spec:
                         - LogRule
                         - GpuFault
                         - SlowRank
-                        - ResourcesShort
+                        - ResourcePressure
                         - PrecisionUnavailable
                         - SpareNotReady
                         - AgentUnreachable
-                        - AgentsElsewhere
-                        - PodsApart
+                        - OperatorMismatch
+                        - NetworkPartition
                         - Failed
                         - Complete
               podTemplate:

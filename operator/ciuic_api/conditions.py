@@ -12,7 +12,7 @@ class ConditionKind(enum.StrEnum):
 
     meaning: str
 
-    ADMITTED = "Admitted", "The spec can be run as it is."
+    SPEC_VALID = "SpecValid", "The spec can be run as it is."
     RUNNING = "Running", "Every rank trains."
     RESTARTING = "Restarting", "Something failed, and another attempt is under way."
     SUSPENDED = "Suspended", "runPolicy.suspend is obeyed: no pod is left."
@@ -21,14 +21,17 @@ class ConditionKind(enum.StrEnum):
     PODS_READY = "PodsReady", "AgentsConnected: the agent of every slot is connected. AgentsMissing: not of every slot."
     CHECKPOINT_STALE = (
         "CheckpointStale",
-        "UploadsFail: S3 has refused or not answered for a minute; training goes on. UploadsSlow: an upload takes longer than"
-        " the steps from one checkpoint to the next. UploadsWork: neither.",
+        "UploadsFailing: S3 has refused or not answered for a minute; training goes on. UploadsSlow: an upload takes longer than"
+        " the steps from one checkpoint to the next. UploadsHealthy: neither.",
     )
     STALLED = "Stalled", "Stalled: no rank moves, and it is not sure yet that they hang. Moving: they move."
-    LOG_RULE = "LogRule", "A line of a rank, or its absence, is one that watchdog.logRules wants told."
+    LOG_RULE_TRIGGERED = (
+        "LogRuleTriggered",
+        "A line of a rank, or its absence, is one that watchdog.logRules wants told.",
+    )
     GPU_FAULT = "GpuFault", "NVIDIA's driver wants a GPU of a pod reset, or its node rebooted, or does not answer."
     SLOW_RANK = "SlowRank", "One rank works slower than its peers, and all wait for it. Nothing is restarted for that."
-    RESOURCES_SHORT = "ResourcesShort", "A pod is about to run out of memory or disk."
+    RESOURCE_PRESSURE = "ResourcePressure", "A pod is about to run out of memory or disk."
     STEPS_SKIPPED = "StepsSkipped", "Of the last 128 steps one was skipped, or lowered the learning rate."
     PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job trains in another precision than it was asked to."
     SPEC_IGNORED = "SpecIgnored", "A part of the spec, or an annotation, is not followed; the message says why."
@@ -38,27 +41,27 @@ class ConditionKind(enum.StrEnum):
         "AgentUnreachable",
         "Ranks run, and the operator has not heard an agent for a minute: nobody would see a hang.",
     )
-    PODS_APART = "PodsApart", "Two pods that the operator hears have not reached each other for a minute."
-    AGENTS_ELSEWHERE = "AgentsElsewhere", "The pods look for another installation of the operator."
+    NETWORK_PARTITION = "NetworkPartition", "Two pods that the operator hears have not reached each other for a minute."
+    OPERATOR_MISMATCH = "OperatorMismatch", "The pods look for another installation of the operator."
 
 
 class UploadHealth(enum.StrEnum):
     """The reasons of the CheckpointStale condition."""
 
-    HEALTHY = "UploadsWork"
+    HEALTHY = "UploadsHealthy"
     SLOW = "UploadsSlow"
-    FAILING = "UploadsFail"
+    FAILING = "UploadsFailing"
 
 
 WARNINGS = (
     ConditionKind.AGENT_UNREACHABLE,
-    ConditionKind.AGENTS_ELSEWHERE,
+    ConditionKind.OPERATOR_MISMATCH,
     ConditionKind.CHECKPOINT_STALE,
     ConditionKind.GPU_FAULT,
-    ConditionKind.LOG_RULE,
-    ConditionKind.PODS_APART,
+    ConditionKind.LOG_RULE_TRIGGERED,
+    ConditionKind.NETWORK_PARTITION,
     ConditionKind.PRECISION_UNAVAILABLE,
-    ConditionKind.RESOURCES_SHORT,
+    ConditionKind.RESOURCE_PRESSURE,
     ConditionKind.SPARE_NOT_READY,
     ConditionKind.SLOW_RANK,
     ConditionKind.SPEC_IGNORED,

@@ -15,15 +15,11 @@ class Reason(enum.StrEnum):
 
     @staticmethod
     @functools.lru_cache  # a pass of the planner asks ten times
-    def named(text: str) -> "Reason":
+    def parse(text: str) -> "Reason":
         """Return the reason with this name, or UNKNOWN if another operator version wrote it."""
         return next((reason for reason in Reason if reason == text), Reason.UNKNOWN)
 
     INVALID_SPEC = "InvalidSpec", "The spec cannot be run as it is; the message names the field and the remedy."
-    WATCHDOG_CONTRADICTION = (
-        "WatchdogContradiction",
-        'The label ciuic.io/watchdog: "false" stands beside a spec.watchdog block; remove one of the two.',
-    )
     UNKNOWN_RECEIVER = (
         "UnknownReceiver",
         "spec.alerts names a receiver that does not exist or is restricted to other namespaces.",
@@ -33,17 +29,17 @@ class Reason(enum.StrEnum):
         "Something in the spec or an annotation of a job that runs can not be used, or not yet; it goes on without it, and the"
         " message says what to do.",
     )
-    AGENTS_ELSEWHERE = (
-        "AgentsElsewhere",
+    OPERATOR_MISMATCH = (
+        "OperatorMismatch",
         "The pods were started by another installation of the operator and look for its address; they train on, and"
         " nothing that happens in them is seen. Suspend and resume the job to move it to this one.",
     )
-    RESOURCES_SHORT = (
-        "ResourcesShort",
+    RESOURCE_PRESSURE = (
+        "ResourcePressure",
         "A pod is about to run out of memory or disk; the message says of which, how much is left, and what to do.",
     )
     CREATING_PODS = "CreatingPods", "Rank pods are being created."
-    SPARE_TAKES_OVER = "SpareTakesOver", "A spare pod takes the slot of a lost one; a new spare is made when ranks run."
+    SPARE_PROMOTED = "SparePromoted", "A spare pod takes the slot of a lost one; a new spare is made when ranks run."
     SPARE_NOT_READY = (
         "SpareNotReady",
         "A spare pod can not be created, placed or used, and the job trains without it; the message says why.",
@@ -81,8 +77,8 @@ class Reason(enum.StrEnum):
     )
     STORE_REFUSED = "StoreRefused", "The checkpoint store refuses: credentials, bucket or conditional writes."
     RUN_OWNED = "RunOwned", "Another living job trains the same run; choose another checkpoint.run."
-    RUN_OWNED_ELSEWHERE = (
-        "RunOwnedElsewhere",
+    RUN_OWNED_BY_OTHER_CLUSTER = (
+        "RunOwnedByOtherCluster",
         "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set the"
         " annotation ciuic.io/take-over-run to its UID.",
     )
@@ -90,8 +86,8 @@ class Reason(enum.StrEnum):
         "RunHasCheckpoints",
         "resume is Never and the run has checkpoints; choose another checkpoint.run.",
     )
-    CONTRACT_DIFFERS = (
-        "ContractDiffers",
+    CHECKPOINT_INCOMPATIBLE = (
+        "CheckpointIncompatible",
         "The run's checkpoints are of another model, data or seed; the message names what differs. Choose another"
         " checkpoint.run.",
     )
@@ -104,16 +100,19 @@ class Reason(enum.StrEnum):
         "SavingCheckpoint",
         "A pod has to go before ranks start anew, and the newest checkpoint is in the pods' memory alone: it is uploaded first.",
     )
-    CHOOSING_RESTORE = "ChoosingRestore", "All pods are ready; the point to go on from is chosen and written down."
+    SELECTING_CHECKPOINT = (
+        "SelectingCheckpoint",
+        "All pods are ready; the point to go on from is chosen and written down.",
+    )
     RESTORING = "Restoring", "Ranks start from a checkpoint."
     FIRST_START = "FirstStart", "Ranks start at step 0: the run is new."
     NO_CHECKPOINT_YET = "NoCheckpointYet", "A failure came before the first checkpoint: the job starts at step 0 again."
     SCRIPT_STARTED = "ScriptStarted", "The command is started; what it goes on from is its own affair."
     TRAINING = "Training", "All ranks train."
-    RESTART_ASKED = "RestartAsked", "Somebody asked for a restart: `kubectl deepseek restart`."
+    RESTART_REQUESTED = "RestartRequested", "Somebody asked for a restart: `kubectl deepseek restart`."
     RANK_FAILED = "RankFailed", "A training process ended with an error."
-    LOG_RULE = (
-        "LogRule",
+    LOG_RULE_TRIGGERED = (
+        "LogRuleTriggered",
         "A line of a rank, or that none came, is a fault by watchdog.logRules; the message names the rule.",
     )
     SLOW_RANK = (
@@ -150,8 +149,8 @@ class Reason(enum.StrEnum):
         "CheckpointIncomplete",
         "All ranks ended well, and the last checkpoint did not get into S3 whole: the last steps are made again.",
     )
-    LEAVING = (
-        "Leaving",
+    DRAINING = (
+        "Draining",
         "A pod has to go, because of its node or by request: all ranks write a last checkpoint, then the job goes on from"
         " there.",
     )
@@ -167,13 +166,13 @@ class Reason(enum.StrEnum):
         "PodLost",
         "Neither the operator nor the neighbouring pods have heard a rank pod for 10 s; it is replaced.",
     )
-    PODS_APART = (
-        "PodsApart",
+    NETWORK_PARTITION = (
+        "NetworkPartition",
         "Pods that the operator hears do not reach each other, which a condition says after a minute. When no rank moves all are"
         " restarted, and where one pod alone is cut off, it goes to another node when one is free.",
     )
-    SITE_FAULT = (
-        "SiteFault",
+    CORRELATED_FAILURE = (
+        "CorrelatedFailure",
         "Correlated failure: many jobs in the namespace, or several nodes of this job, failed together. The job restarts"
         " after a backoff and no node is excluded. `kubectl deepseek restart` skips the backoff.",
     )
@@ -189,14 +188,17 @@ class Reason(enum.StrEnum):
         "WatchdogOff",
         "The watchdog is off: nothing is restarted. Turn it on with the label ciuic.io/watchdog.",
     )
-    RESTART_BUDGET_SPENT = "RestartBudgetSpent", "More restarts than watchdog.restarts allows."
+    RESTART_LIMIT_EXCEEDED = "RestartLimitExceeded", "More restarts than watchdog.restarts allows."
     CRASH_LOOP = "CrashLoop", "The same failure three times without progress; see lastFailure and the pods' logs."
     CHECKPOINTS_LOST = (
         "CheckpointsLost",
         "A checkpoint was committed and is gone; the job never starts at step 0 by itself.",
     )
-    STARTUP_DEADLINE = "StartupDeadline", "The pods were not ready within runPolicy.startupDeadlineSeconds."
-    ACTIVE_DEADLINE = "ActiveDeadline", "The job took longer than runPolicy.activeDeadlineSeconds."
+    STARTUP_DEADLINE_EXCEEDED = (
+        "StartupDeadlineExceeded",
+        "The pods were not ready within runPolicy.startupDeadlineSeconds.",
+    )
+    DEADLINE_EXCEEDED = "DeadlineExceeded", "The job took longer than runPolicy.activeDeadlineSeconds."
     SUSPENDING = "Suspending", "A last checkpoint is written and uploaded, then the pods go."
     SUSPENDED = "Suspended", "Set runPolicy.suspend to false to go on."
     RESUMED = "Resumed", "The job goes on after a suspension."
@@ -204,5 +206,5 @@ class Reason(enum.StrEnum):
     COMPLETED = "Completed", "All ranks ended well and the last checkpoint is safe."
 
 
-HARDWARE = frozenset({Reason.GPU_FAULT})
+HARDWARE_REASONS = frozenset({Reason.GPU_FAULT})
 """Restarts for these are counted as such."""

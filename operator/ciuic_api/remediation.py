@@ -6,17 +6,17 @@ from .names import ANNOTATION_TAKE_OVER, LABEL_JOB, LABEL_WATCHDOG
 from .reasons import Reason
 
 
-class Step(NamedTuple):
+class Remediation(NamedTuple):
     command: str
-    first: str = ""
+    prerequisite: str = ""
     """What has to be done before the command, which no command can do."""
 
-    def with_options(self, options: str) -> "Step":
+    def with_options(self, options: str) -> "Remediation":
         """Of kubectl: behind, as a plugin takes none before its name."""
-        return Step(" && ".join(f"{part}{options}" for part in self.command.split(" && ")), self.first)
+        return Remediation(" && ".join(f"{part}{options}" for part in self.command.split(" && ")), self.prerequisite)
 
     def __str__(self) -> str:
-        return f"{self.first}, then {self.command}" if self.first else self.command
+        return f"{self.prerequisite}, then {self.command}" if self.prerequisite else self.command
 
 
 _DESCRIBE = "kubectl {n}describe pods -l {label}={job}"
@@ -25,69 +25,72 @@ _PODS = "kubectl {n}get pods -l {label}={job} -o wide"
 _NODE = "kubectl describe node {node}"
 _FAILED_LOG = "kubectl deepseek logs {job} {n}--rank failed --tail 40"
 _ALL_LOGS = "kubectl deepseek logs {job} {n}--rank all --tail 40"
-_EVIDENCE = "kubectl deepseek evidence {job} {n}"
-_AGAIN = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
+_DIAGNOSTICS = "kubectl deepseek evidence {job} {n}"
+_RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 
-STEPS: dict[Reason, Step] = {
-    Reason.INVALID_SPEC: Step(_AGAIN, "change the field"),
-    Reason.WATCHDOG_CONTRADICTION: Step("kubectl {n}label dsj {job} {watchdog}-"),
-    Reason.UNKNOWN_RECEIVER: Step("kubectl {n}edit dsj {job}"),
-    Reason.SPEC_IGNORED: Step("kubectl {n}edit dsj {job}"),
-    Reason.AGENTS_ELSEWHERE: Step(_SUSPEND),
-    Reason.UNSCHEDULABLE: Step(_DESCRIBE),
-    Reason.IMAGE_UNAVAILABLE: Step(_DESCRIBE),
-    Reason.SPARE_NOT_READY: Step(_DESCRIBE),
-    Reason.POD_CONFIG_ERROR: Step(_EVENTS),
-    Reason.WAITING_FOR_OLD_PODS: Step(_PODS),
-    Reason.AGENT_UNREACHABLE: Step(_ALL_LOGS),
-    Reason.PREFLIGHT_FAILED: Step(_ALL_LOGS),
-    Reason.WAITING_FOR_STORE: Step(_ALL_LOGS),
-    Reason.WAITING_FOR_CHECKPOINT: Step(_ALL_LOGS),
-    Reason.STORE_REFUSED: Step(_ALL_LOGS, "correct the Secret or the bucket's policy"),
-    Reason.RUN_OWNED: Step("kubectl get dsj --all-namespaces"),
-    Reason.RUN_OWNED_ELSEWHERE: Step("kubectl {n}annotate dsj {job} {takeover}=UID"),
-    Reason.RUN_HAS_CHECKPOINTS: Step(_AGAIN, "choose another spec.checkpoint.run"),
-    Reason.CONTRACT_DIFFERS: Step(_AGAIN, "choose another spec.checkpoint.run"),
-    Reason.MEMORY_TIER_TOO_SMALL: Step(_AGAIN, "raise or remove spec.checkpoint.memory.sizeLimit"),
-    Reason.RANK_FAILED: Step(_EVIDENCE),
-    Reason.RANK_KILLED: Step(_EVIDENCE),
-    Reason.RANK_STOPPED: Step(_FAILED_LOG),
-    Reason.AGENT_RESTARTED: Step(_FAILED_LOG),
-    Reason.POD_FAILED: Step(_DESCRIBE),
-    Reason.POD_EVICTED: Step(_NODE),
-    Reason.STORAGE_EXCEEDED: Step("kubectl {n}get events --field-selector reason=Evicted"),
-    Reason.SITE_FAULT: Step("kubectl {n}get dsj"),
-    Reason.NODE_LOST: Step(_NODE),
-    Reason.POD_LOST: Step(_NODE),
-    Reason.PODS_APART: Step(_NODE),
-    Reason.STALLED: Step(_EVIDENCE),
-    Reason.LOG_RULE: Step("kubectl deepseek logs {job} {n}--rank {rank} --tail 40"),
-    Reason.RESOURCES_SHORT: Step(_DESCRIBE),
-    Reason.SLOW_RANK: Step("kubectl deepseek avoid-node {job} {node} {n}"),
-    Reason.GPU_FAULT: Step(_NODE),
-    Reason.HANG: Step(_EVIDENCE),
-    Reason.WATCHDOG_OFF: Step(_AGAIN, 'add the label {watchdog}: "true" to the file'),
-    Reason.RESTART_BUDGET_SPENT: Step(_FAILED_LOG),
-    Reason.CRASH_LOOP: Step(_FAILED_LOG),
-    Reason.DIVERGED: Step(_AGAIN, "lower spec.training.learningRate.peak, or correct the data"),
-    Reason.CHECKPOINTS_LOST: Step(_AGAIN, "bring the store back, or choose another spec.checkpoint.run to start anew"),
-    Reason.STARTUP_DEADLINE: Step(_EVENTS),
-    Reason.ACTIVE_DEADLINE: Step(_AGAIN, "raise spec.runPolicy.activeDeadlineSeconds"),
-    Reason.SUSPENDED: Step("kubectl deepseek resume {job} {n}"),
+REMEDIATIONS: dict[Reason, Remediation] = {
+    Reason.INVALID_SPEC: Remediation(_RECREATE, "change the field"),
+    Reason.UNKNOWN_RECEIVER: Remediation("kubectl {n}edit dsj {job}"),
+    Reason.SPEC_IGNORED: Remediation("kubectl {n}edit dsj {job}"),
+    Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),
+    Reason.UNSCHEDULABLE: Remediation(_DESCRIBE),
+    Reason.IMAGE_UNAVAILABLE: Remediation(_DESCRIBE),
+    Reason.SPARE_NOT_READY: Remediation(_DESCRIBE),
+    Reason.POD_CONFIG_ERROR: Remediation(_EVENTS),
+    Reason.WAITING_FOR_OLD_PODS: Remediation(_PODS),
+    Reason.AGENT_UNREACHABLE: Remediation(_ALL_LOGS),
+    Reason.PREFLIGHT_FAILED: Remediation(_ALL_LOGS),
+    Reason.WAITING_FOR_STORE: Remediation(_ALL_LOGS),
+    Reason.WAITING_FOR_CHECKPOINT: Remediation(_ALL_LOGS),
+    Reason.STORE_REFUSED: Remediation(_ALL_LOGS, "correct the Secret or the bucket's policy"),
+    Reason.RUN_OWNED: Remediation("kubectl get dsj --all-namespaces"),
+    Reason.RUN_OWNED_BY_OTHER_CLUSTER: Remediation("kubectl {n}annotate dsj {job} {takeover}=UID"),
+    Reason.RUN_HAS_CHECKPOINTS: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
+    Reason.CHECKPOINT_INCOMPATIBLE: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
+    Reason.MEMORY_TIER_TOO_SMALL: Remediation(_RECREATE, "raise or remove spec.checkpoint.memory.sizeLimit"),
+    Reason.RANK_FAILED: Remediation(_DIAGNOSTICS),
+    Reason.RANK_KILLED: Remediation(_DIAGNOSTICS),
+    Reason.RANK_STOPPED: Remediation(_FAILED_LOG),
+    Reason.AGENT_RESTARTED: Remediation(_FAILED_LOG),
+    Reason.POD_FAILED: Remediation(_DESCRIBE),
+    Reason.POD_EVICTED: Remediation(_NODE),
+    Reason.STORAGE_EXCEEDED: Remediation("kubectl {n}get events --field-selector reason=Evicted"),
+    Reason.CORRELATED_FAILURE: Remediation("kubectl {n}get dsj"),
+    Reason.NODE_LOST: Remediation(_NODE),
+    Reason.POD_LOST: Remediation(_NODE),
+    Reason.NETWORK_PARTITION: Remediation(_NODE),
+    Reason.STALLED: Remediation(_DIAGNOSTICS),
+    Reason.LOG_RULE_TRIGGERED: Remediation("kubectl deepseek logs {job} {n}--rank {rank} --tail 40"),
+    Reason.RESOURCE_PRESSURE: Remediation(_DESCRIBE),
+    Reason.SLOW_RANK: Remediation("kubectl deepseek avoid-node {job} {node} {n}"),
+    Reason.GPU_FAULT: Remediation(_NODE),
+    Reason.HANG: Remediation(_DIAGNOSTICS),
+    Reason.WATCHDOG_OFF: Remediation(_RECREATE, 'add the label {watchdog}: "true" to the file'),
+    Reason.RESTART_LIMIT_EXCEEDED: Remediation(_FAILED_LOG),
+    Reason.CRASH_LOOP: Remediation(_FAILED_LOG),
+    Reason.DIVERGED: Remediation(_RECREATE, "lower spec.training.learningRate.peak, or correct the data"),
+    Reason.CHECKPOINTS_LOST: Remediation(
+        _RECREATE, "bring the store back, or choose another spec.checkpoint.run to start anew"
+    ),
+    Reason.STARTUP_DEADLINE_EXCEEDED: Remediation(_EVENTS),
+    Reason.DEADLINE_EXCEEDED: Remediation(_RECREATE, "raise spec.runPolicy.activeDeadlineSeconds"),
+    Reason.SUSPENDED: Remediation("kubectl deepseek resume {job} {n}"),
 }
 
-QUIET = frozenset(Reason) - frozenset(STEPS)
+NO_ACTION_NEEDED = frozenset(Reason) - frozenset(REMEDIATIONS)
 """Nothing to do but to wait."""
 
 
-def next_step(reason: str, namespace: str, job: str, node: str | None = None, rank: int | None = None) -> Step | None:
+def find_remediation(
+    reason: str, namespace: str, job: str, node: str | None = None, rank: int | None = None
+) -> Remediation | None:
     """None when waiting is all there is to do."""
-    step = next((step for known, step in STEPS.items() if known == reason), None)
+    step = next((step for known, step in REMEDIATIONS.items() if known == reason), None)
     if step is None:
         return None
     if "{node}" in step.command and node is None:  # it is of several, or an older operator did not say which
-        step = Step(_PODS)
+        step = Remediation(_PODS)
     names = {
         "n": f"-n {namespace} ",  # also of the default one, which need not be that of whoever reads it
         "job": job,
@@ -97,4 +100,4 @@ def next_step(reason: str, namespace: str, job: str, node: str | None = None, ra
         "node": node,
         "rank": "all" if rank is None else rank,
     }
-    return Step(step.command.format(**names).rstrip(), step.first.format(**names))
+    return Remediation(step.command.format(**names).rstrip(), step.prerequisite.format(**names))

@@ -10,8 +10,8 @@ from pathlib import Path
 from ciuic_operator.agent_server.auth import Gate
 from ciuic_operator.agent_server.certificates import Pair
 from ciuic_operator.agent_server.server import Hub
-from ciuic_operator.alerts.dispatcher import Desk
-from ciuic_operator.alerts.sender import Courier
+from ciuic_operator.alerts.dispatcher import AlertDispatcher
+from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.controller.creation_errors import Obstacles
 from ciuic_operator.controller.execute import Execute
 from ciuic_operator.controller.job_cache import Jobs
@@ -37,7 +37,7 @@ class Parts:
     hub: Hub
     reconciler: Reconciler
     sweep: Sweep
-    alerts: Desk
+    alerts: AlertDispatcher
     events: Events
     pods: Watch[PodRecord]
     nodes: Watch[NodeRecord]
@@ -106,8 +106,8 @@ def assemble(
     )
     events = Events(kube.create_event, machine_time)
     folder = Path(chosen.alerts_folder)
-    couriers = [Courier(receiver, folder / receiver.name, metrics, machine_time) for receiver in chosen.receivers]
-    alerts = Desk(couriers, machine_time)
+    couriers = [AlertSender(receiver, folder / receiver.name, metrics, machine_time) for receiver in chosen.receivers]
+    alerts = AlertDispatcher(couriers, machine_time)
     observe = Observe(
         jobs=jobs,
         pods=pods,
@@ -134,7 +134,7 @@ def assemble(
         obstacles=obstacles,
         events=events,
         metrics=metrics,
-        persisted=alerts.show,
+        persisted=alerts.observe,
     )
     reconciler = Reconciler(
         jobs=jobs,

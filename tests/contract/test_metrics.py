@@ -5,14 +5,14 @@ from dataclasses import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from ciuic_api.status.goodput import STAGES, Stages
-from ciuic_api.status.job import Condition, JobStatus, LedgerEntry, RestartCounts, SlowRank, State
+from ciuic_api.status.job import Condition, FailureRecord, JobStatus, RestartCounts, SlowRank, State
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support import ROOT, builders
 
 DOCS = ROOT / "docs/metrics.md"
 
 
-FAILED = LedgerEntry(at="", reason="RankKilled", fingerprint="k", counted=True, step=9, attempt=1)
+FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1)
 
 
 def exported() -> Metrics:
@@ -27,15 +27,15 @@ def exported() -> Metrics:
         ettr="0.973",
         ettr_last_hour="0.9",
         lost_steps=7,
-        ledger=(FAILED.model_copy(update={"stages": Stages(detect=500, kill=1000)}),),
-        restarts=RestartCounts(total=3, software=2, disruption=1, mistaken=1),
+        failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500, kill=1000)}),),
+        restarts=RestartCounts(total=3, software=2, disruption=1, false_positive=1),
         rollbacks=1,
         conditions=(
             Condition(type="StepsSkipped", status="True", reason="StepsSkipped", last_transition_time=""),
             Condition(type="SlowRank", status="False", reason="SlowRank", last_transition_time=""),
             Condition(type="Running", status="True", reason="Training", last_transition_time=""),
         ),
-        slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, lasts=True),
+        slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True),
     )
     jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
     metrics.read_from(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
@@ -96,9 +96,9 @@ def test_a_job_s_accounts_are_its_status() -> None:
 
 def test_a_recovery_is_counted_once_when_it_is_over() -> None:
     metrics = Metrics()
-    under_way = JobStatus(ledger=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
+    under_way = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
     stages = Stages(detect=500, decide=0, kill=1000, pods=0, restore=250, start=4000, first_step=2000)
-    over = JobStatus(ledger=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
+    over = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
     metrics.status_written(JobStatus(), under_way)
     assert 'deepseekjob_recovery_seconds_count{stage="all"} 0.0' in lines(metrics)
     metrics.status_written(under_way, over)

@@ -127,15 +127,15 @@ def test_install_in_another_place(apply: Apply, run_name: str, request: pytest.F
     job.wait_step(2)
     uids = job.uids()
     request.getfixturevalue("moved")
-    said = job.wait("it is said", lambda status: condition(status, "AgentsElsewhere")["status"] == "True")
-    assert "suspend and resume" in condition(said, "AgentsElsewhere")["message"]
+    said = job.wait("it is said", lambda status: condition(status, "OperatorMismatch")["status"] == "True")
+    assert "suspend and resume" in condition(said, "OperatorMismatch")["message"]
     assert said["attempt"] == 1 and said["restarts"]["total"] == 0 and job.uids() == uids
     job.patch({"runPolicy": {"suspend": True}})
     job.wait_state("Suspended")
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait("it trains under the new one", lambda s: s.get("state") == "Running" and s["attempt"] == 2)
     assert status["restored"]["step"] >= said["highestStep"], "its last steps were kept on the way"
-    assert status["ready"] == "2/2" and condition(status, "AgentsElsewhere")["status"] == "False"
+    assert status["ready"] == "2/2" and condition(status, "OperatorMismatch")["status"] == "False"
 
 
 def condition(status: dict[str, Any], kind: str) -> dict[str, Any]:

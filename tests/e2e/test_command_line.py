@@ -57,7 +57,7 @@ def test_a_restart_by_hand_keeps_the_pods(apply: Apply, deepseek: Command, names
         deepseek("restart", "again", "-n", namespace)
         status = job.wait("it runs anew", partial(_runs_as, before + 1))
     assert job.uids() == uids and status["restarts"] == restarts(disruption=2)
-    assert "RestartAsked" in deepseek("history", "again", "-n", namespace).stdout
+    assert "RestartRequested" in deepseek("history", "again", "-n", namespace).stdout
 
 
 def test_chaos_is_what_it_is_called(apply: Apply, deepseek: Command, namespace: str, run_name: str) -> None:
@@ -67,8 +67,8 @@ def test_chaos_is_what_it_is_called(apply: Apply, deepseek: Command, namespace: 
     job.wait_state("Running")
     uids = job.uids()
     deepseek("chaos", "disk", "hurt", "--rank", "1", "-n", namespace)
-    status = job.wait("it is told", lambda status: _holds(status, "ResourcesShort"))
-    (short,) = (one["message"] for one in status["conditions"] if one["type"] == "ResourcesShort")
+    status = job.wait("it is told", lambda status: _holds(status, "ResourcePressure"))
+    (short,) = (one["message"] for one in status["conditions"] if one["type"] == "ResourcePressure")
     assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm") and job.pod_name(1) in short
     told = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
     assert told == f"rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
@@ -112,14 +112,14 @@ def test_what_ranks_print_and_what_they_do_not(apply: Apply, deepseek: Command, 
     job = apply(script("beats", BEAT, watchdog={"logRules": RULES}))
     job.wait_state("Running")
     uids = job.uids()
-    job.wait("a rule that only tells", lambda status: _holds(status, "LogRule"))
+    job.wait("a rule that only tells", lambda status: _holds(status, "LogRuleTriggered"))
     status = job.wait("attempt 3", partial(_runs_as, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
     first, second = (entry["fingerprint"] for entry in status["ledger"])
     assert (first, second) == ("LogRule/boom", "LogRule/beats")
     assert "recurEverySeconds" in status["lastFailure"]["message"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
-    assert "LogRule" in shown and "rank 1" in shown
+    assert "LogRuleTriggered" in shown and "rank 1" in shown
     kept = deepseek("evidence", "beats", "-n", namespace).stdout
     assert "2 pods told of 2 ranks: kept in the pods" in kept, kept
 

@@ -30,7 +30,7 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
         send([job.ranks(0) for job in trains], "SIGKILL")
         attempt += 1
     for job in fleet:
-        status = job.wait_reason("SiteFault")
+        status = job.wait_reason("CorrelatedFailure")
         assert (
             f"{JOBS} of {JOBS} jobs in the namespace failed within a minute: the restart waits until"
             in status["message"]
@@ -44,13 +44,13 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
     )
     for job in others:
         status = job.status()
-        assert (status["reason"], status["avoided"]) == ("SiteFault", []), "they wait, and no node is blamed"
+        assert (status["reason"], status["avoided"]) == ("CorrelatedFailure", []), "they wait, and no node is blamed"
 
 
 def is_over(job: TrainingJob, attempt: int) -> str:
     """The start of this attempt. The state that the job has then: it trains, or waits."""
 
     def settled(status: dict[str, Any]) -> bool:
-        return (status["attempt"], status["state"]) == (attempt, "Running") or status["reason"] == "SiteFault"
+        return (status["attempt"], status["state"]) == (attempt, "Running") or status["reason"] == "CorrelatedFailure"
 
     return str(job.wait(f"attempt {attempt} runs or waits", settled)["state"])

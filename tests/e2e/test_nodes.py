@@ -155,7 +155,7 @@ def test_a_node_that_is_about_to_go_is_left_with_a_last_checkpoint(
     assert status["restored"] == {"step": 13, "attempt": 1}, "no step is lost"
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
     assert nodes_of(job) == {0: "node1" if leaves == second_node else second_node}
-    assert any(reason == "Leaving" and taint in note for reason, note in job.events()), job.events()
+    assert any(reason == "Draining" and taint in note for reason, note in job.events()), job.events()
 
 
 def _all_uids(kubectl: Command, namespace: str) -> str:

@@ -77,7 +77,7 @@ def test_two_pods_that_do_not_reach_each_other(apply: Apply, run_name: str) -> N
     uids, addresses = job.uids(), [pod["status"]["podIP"] for _, pod in sorted(job.pods().items())]
     with apart(*addresses):
         status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
-    assert status["lastFailure"]["reason"] == "PodsApart" and "node" not in status["lastFailure"]
+    assert status["lastFailure"]["reason"] == "NetworkPartition" and "node" not in status["lastFailure"]
     job.wait("it trains again", lambda status: status["state"] == "Running")
     trained_on(job, uids, restarts=1)
 

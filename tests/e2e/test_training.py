@@ -67,7 +67,7 @@ def test_a_deleted_pod_is_replaced(uninterrupted: Reference, apply: Apply, run_n
     job.wait_committed(10)
     before = job.uids()
     job.delete_pod(1)
-    job.wait_reason("Leaving")
+    job.wait_reason("Draining")
     job.go_on()
     hold_as_told(job, at + 3, attempt=2)
     job.go_on()

@@ -284,7 +284,7 @@ class Cluster:
         before, after = self.status, plan.status
         if after.attempt > before.attempt:
             self.note(f"attempt {after.attempt}: {plan.reason} {plan.message}")
-        if after.released and not before.released:
+        if after.ranks_started and not before.ranks_started:
             self.note(f"attempt {after.attempt} starts from {identity(after.restored)}")
         if after.state is not before.state:
             self.note(f"{after.state}: {plan.message}")

@@ -128,7 +128,7 @@ def pods_apart(cluster: Cluster) -> str | None:
         return None
     pairs = {frozenset((uid,)) for uid in alone}  # nor those that are made later
     cut = set(alone) if cluster.random.random() < 0.7 else set()
-    cause = cluster.hurt(Reason.POD_LOST, Reason.PODS_APART, Reason.HANG)
+    cause = cluster.hurt(Reason.POD_LOST, Reason.NETWORK_PARTITION, Reason.HANG)
     cluster.network.apart |= pairs
     cluster.network.cut |= cut
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LEDGER_MAX, TERMINAL, CheckpointRef, JobStatus, State
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, CheckpointRef, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, RunState, StoreState, Tier
 from ciuic_operator.core.model import EmitEvent, Plan, World
@@ -95,7 +95,7 @@ class Truth:
             good = [c for c in cluster.store.manifests - cluster.corrupt if self.counts(c)]
             if good:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
-        if after.released and not before.released:
+        if after.ranks_started and not before.ranks_started:
             self._check_release(cluster, world, plan)
             if any(pod.node in cluster.leaving for pod in world.current.values()):
                 # What only that pod's memory holds is trained on from there, and saved as it leaves.
@@ -127,16 +127,25 @@ class Truth:
 
     def _check_account(self, before: JobStatus, after: JobStatus) -> None:
         """No more is kept than there was time, nothing that is lost is found again, and what is written stays small."""
-        account = after.account
+        account = after.goodput
         if account is None:
             return
         for share in (after.ettr, after.ettr_last_hour):
             if share is not None and not 0 <= float(share) <= 1:
                 raise Violation(f"a share of {share}: {account}")
         pairs = list(zip(account.marks, account.marks[1:], strict=False))
-        if any(b.kept < a.kept or b.step < a.step or b.kept - a.kept > b.at - a.at for a, b in pairs):
+        if any(
+            b.productive_milliseconds < a.productive_milliseconds
+            or b.step < a.step
+            or b.productive_milliseconds - a.productive_milliseconds > b.elapsed_milliseconds - a.elapsed_milliseconds
+            for a, b in pairs
+        ):
             raise Violation(f"more is kept than there was time, or marks go back: {account}")
-        if after.lost_steps < before.lost_steps or len(after.ledger) > LEDGER_MAX or len(account.marks) > 24:
+        if (
+            after.lost_steps < before.lost_steps
+            or len(after.failure_history) > MAX_FAILURE_HISTORY
+            or len(account.marks) > 24
+        ):
             raise Violation(
                 f"steps were found again, or a list grows: {before.lost_steps} {after.lost_steps} {account}"
             )
@@ -180,7 +189,9 @@ class Truth:
         """Its step. What the store does not show any more is of no use; while it is away, what was committed counts."""
         status, run = world.job.status, world.reports[0].run
         nodes, reports = len(world.reports), world.reports
-        found = set.intersection(*({*reports[n].held, *reports[(n + 1) % nodes].kept} for n in range(nodes)))
+        found = set.intersection(
+            *({*reports[n].local_checkpoints, *reports[(n + 1) % nodes].replica_checkpoints} for n in range(nodes))
+        )
         if run is not None and run.store is StoreState.OK:
             found.update(run.manifests)
         elif status.last_committed is not None:
@@ -222,7 +233,7 @@ class Truth:
             raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.released}")
         if actor.uid in cluster.unreachable:
             return  # it knows no better
-        if cluster.status.released and cluster.status.attempt != directive.attempt:
+        if cluster.status.ranks_started and cluster.status.attempt != directive.attempt:
             raise Violation(f"{actor.uid} starts attempt {directive.attempt}, the job is at {cluster.status.attempt}")
         for uid, other in cluster.actors.items():
             reachable = uid not in cluster.network.cut and not cluster.pods[uid].deleting and not other.gone

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import CheckpointId, Skip, fork_steps
+from ciuic_api.wire.lineage import CheckpointId, Skip, find_fork_steps
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     RANKS_REMAIN,
     AgentFailure,
     AgentState,
+    Diagnostics,
     Directive,
-    Evidence,
     Listener,
-    NeighbourSeen,
     Owner,
+    PeerHealth,
     Preflight,
     RankState,
     Report,
@@ -166,7 +166,7 @@ class Actor:
         known = self.neighbours
         self.neighbours = {
             one.incarnation: 0.0 if one.incarnation in reached else known.get(one.incarnation, 0.0) + 1.0
-            for one in (self.directive.neighbours if self.directive is not None else ())
+            for one in (self.directive.peers if self.directive is not None else ())
             if one.listener is not None or one.incarnation in known
         }
 
@@ -229,7 +229,7 @@ class Actor:
     def _worth_telling(self) -> tuple[object, ...]:
         """What is reported at once when it changes, as in `reporter`; everything else waits for the next second."""
         exit_code = self.ranks.exit_code if self.ranks is not None else None
-        asked = self.directive.evidence if self.directive is not None else 0
+        asked = self.directive.diagnostics_request_id if self.directive is not None else 0
         return self.local, exit_code, self.restore_failed, self.checked, self.run, self.uploading.done, asked
 
     def carry_out(self, effect: supervisor.Effect) -> None:
@@ -309,7 +309,7 @@ class Actor:
 
     def _release(self, directive: Directive) -> None:
         self.uploading.release(directive, self.cluster.clock.now)
-        limits = fork_steps(directive.attempt, directive.lineage)
+        limits = find_fork_steps(directive.attempt, directive.lineage)
         self.memory = {checkpoint for checkpoint in self.memory if within(checkpoint, limits)}
         self.kept = {checkpoint for checkpoint in self.kept if within(checkpoint, limits)}
 
@@ -339,7 +339,7 @@ class Actor:
             self.memory.add(wanted)
             self.restored = wanted
         else:
-            self.restore_failed = RestoreFailure(checkpoint=wanted, why="checksum")
+            self.restore_failed = RestoreFailure(checkpoint=wanted, message="checksum")
 
     def _start(self, directive: Directive) -> None:
         self.cluster.truth.check_start(self.cluster, self, directive)
@@ -369,7 +369,7 @@ class Actor:
         ranks = self.ranks
         assert ranks is not None
         why = f"the numbers of step {step} are wrong"
-        ranks.rollback = Rollback(why=why, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
+        ranks.rollback = Rollback(message=why, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
         ranks.alive, ranks.exit_code = False, 1
         self.act()
 
@@ -437,7 +437,7 @@ class Actor:
                 phase=self.ranks.phase,
                 step=self.ranks.step,
                 exit_code=self.ranks.exit_code,
-                unmoved_seconds=self.cluster.clock.now - self.ranks.moved_at,
+                stalled_seconds=self.cluster.clock.now - self.ranks.moved_at,
             )
             ranks = (state,)
         self.cluster.report(
@@ -450,14 +450,14 @@ class Actor:
                 state=self.local.state,
                 ranks=ranks,
                 failure=self._failure(),
-                held=tuple(sorted(self.memory, reverse=True)),
-                kept=tuple(sorted(self.kept, reverse=True)),
+                local_checkpoints=tuple(sorted(self.memory, reverse=True)),
+                replica_checkpoints=tuple(sorted(self.kept, reverse=True)),
                 run=self.run,
                 restore_failed=self.restore_failed,
                 preflight=Preflight() if self.checked else None,
                 listener=Listener(address=self.uid, certificate=self.boot_id),
-                neighbours=tuple(NeighbourSeen(incarnation=i, silent_seconds=s) for i, s in self.neighbours.items()),
-                evidence=self._evidence(),
+                peers=tuple(PeerHealth(incarnation=i, unreachable_seconds=s) for i, s in self.neighbours.items()),
+                diagnostics=self._evidence(),
                 rollback=self.ranks.rollback if self.ranks is not None else None,
                 rendezvous=f"{self.uid}:{29500 + self.local.attempt}",
                 upload=UploadState(committed=self.uploading.committed),
@@ -465,13 +465,18 @@ class Actor:
             ),
         )
 
-    def _evidence(self) -> Evidence | None:
+    def _evidence(self) -> Diagnostics | None:
         """The stacks that the newest directive asks for."""
         directive, ranks = self.directive, self.ranks
-        if directive is None or ranks is None or not directive.evidence or directive.attempt != ranks.attempt:
+        if (
+            directive is None
+            or ranks is None
+            or not directive.diagnostics_request_id
+            or directive.attempt != ranks.attempt
+        ):
             return None
         stack = Stack(rank=self.slot, process_state="S", frames=(ranks.hangs_at or COLLECTIVE,))
-        return Evidence(attempt=ranks.attempt, number=directive.evidence, stacks=(stack,))
+        return Diagnostics(attempt=ranks.attempt, request_id=directive.diagnostics_request_id, stacks=(stack,))
 
     def _failure(self) -> AgentFailure | None:
         if self.local.ranks_remain:

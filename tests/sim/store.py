@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, chain
+from ciuic_api.wire.lineage import Attempt, CheckpointId, trace_lineage
 from ciuic_api.wire.messages import Owner, RunState, StoreState
 
 
@@ -51,7 +51,7 @@ class Store:
         """Records first, with If-None-Match, then the manifest when all shards are there."""
         if not self.up or len(self.shards.get(checkpoint, ())) < nodes:
             return False
-        for link in chain(checkpoint.attempt, lineage):
+        for link in trace_lineage(checkpoint.attempt, lineage):
             self.attempts.setdefault(link.attempt, link)
         self.manifests.add(checkpoint)
         return True

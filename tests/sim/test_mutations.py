@@ -44,7 +44,7 @@ def dead_branches_count(patch: Patch) -> None:
     def everything(found: Iterable[CheckpointId], _tip: int, _attempts: object) -> list[CheckpointId]:
         return sorted(found, reverse=True)
 
-    patch.setattr(selection, "on_lineage", everything)
+    patch.setattr(selection, "filter_by_lineage", everything)
 
 
 def instead_of_waiting(patch: Patch, choice: Choice) -> None:
@@ -84,8 +84,8 @@ def an_older_copy_will_do_while_the_store_is_away(patch: Patch) -> None:
 
 def a_copy_in_one_slot_is_enough(patch: Patch) -> None:
     def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
-        held = {copy for report in reports.values() for copy in report.held}
-        reports = {slot: changed(report, held=tuple(held)) for slot, report in reports.items()}
+        held = {copy for report in reports.values() for copy in report.local_checkpoints}
+        reports = {slot: changed(report, local_checkpoints=tuple(held)) for slot, report in reports.items()}
         return sound(status, reports, nodes, True)
 
     choosing(patch, broken)
@@ -93,7 +93,9 @@ def a_copy_in_one_slot_is_enough(patch: Patch) -> None:
 
 def memory_is_not_looked_at(patch: Patch) -> None:
     def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
-        return sound(status, {slot: changed(report, held=()) for slot, report in reports.items()}, nodes, True)
+        return sound(
+            status, {slot: changed(report, local_checkpoints=()) for slot, report in reports.items()}, nodes, True
+        )
 
     choosing(patch, broken)
 
@@ -116,7 +118,7 @@ def a_model_that_diverged_goes_on_from_the_newest(patch: Patch) -> None:
 
 
 def bad_samples_come_back_after_another_failure(patch: Patch) -> None:
-    patch.setattr(startup, "untold", lambda _restored, _attempts: ())
+    patch.setattr(startup, "collect_skips_since", lambda _restored, _attempts: ())
 
 
 def an_old_look_at_the_run_will_do(patch: Patch) -> None:
@@ -187,7 +189,7 @@ def ranks_are_started_again_after_a_restart_of_the_agent(patch: Patch) -> None:
 
 def a_spare_is_told_to_run(patch: Patch) -> None:
     def broken(world: World, status: JobStatus) -> dict[str, Directive]:
-        return {uid: changed(one, run=status.released) for uid, one in directives(world, status).items()}
+        return {uid: changed(one, run=status.ranks_started) for uid, one in directives(world, status).items()}
 
     patch.setattr(planner, "directives", broken)
 

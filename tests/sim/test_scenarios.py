@@ -155,7 +155,7 @@ def test_an_operator_that_dies_around_its_write_repeats_nothing(moment: str, of:
     cluster.crash_next = moment
     wait_until(cluster, lambda: cluster.operator is None)
     assert cluster.status.attempt == 2
-    assert cluster.status.released == (of == "the release")
+    assert cluster.status.ranks_started == (of == "the release")
     go_on(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2]
     assert cluster.status.restarts.total == 1
@@ -301,7 +301,7 @@ def test_ranks_that_fail_twice_on_a_node_go_to_another(spare_nodes: int, too_sma
     kill_rank(cluster, 1)
     go_on(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2, 3] and cluster.moves == moves
-    assert [one.required for one in cluster.status.avoided] == [not too_small] * spare_nodes
+    assert [one.required for one in cluster.status.excluded_nodes] == [not too_small] * spare_nodes
     assert len(cluster.names) == (2, 3, 4)[spare_nodes + too_small]
 
 
@@ -310,7 +310,7 @@ def test_a_fault_before_the_release_costs_no_attempt_of_its_own() -> None:
     wait_until(cluster, lambda: trains(cluster, 14) and cluster.status.last_committed is not None)
     kill_rank(cluster, 1)
     wait_until(cluster, lambda: cluster.status.attempt == 2)
-    assert not cluster.status.released
+    assert not cluster.status.ranks_started
     delete_pod(cluster, 2)
     go_on(cluster)
     assert cluster.status.restarts.total == 1
@@ -389,7 +389,7 @@ def test_a_pod_that_nobody_hears_costs_one_restart_within_20_seconds() -> None:
     go_on(cluster)
     assert cluster.status.restarts.total == 1
     assert lost in cluster.unreachable, "it lived on, and harmed nothing"
-    assert [one.node for one in cluster.status.avoided] == ["node1"] and cluster.moves == 1
+    assert [one.node for one in cluster.status.excluded_nodes] == ["node1"] and cluster.moves == 1
 
 
 @pytest.mark.parametrize("slots", [(1,), (0, 1, 2)], ids=["one pod", "all pods"])

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, fork_steps
-from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, Directive, Keep
+from ciuic_api.wire.lineage import Attempt, CheckpointId, find_fork_steps
+from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, Directive, RetentionPolicy
 from ciuic_trainer.checkpointing.manifest import merged
 from ciuic_trainer.checkpointing.retention import find_expired
 
@@ -37,7 +37,7 @@ class Uploading:
     attempt: int = 0
     """Its lineage counts."""
     lineage: Sequence[Attempt] = ()
-    keep: Keep = field(default_factory=Keep)
+    keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -1e9
     """When a directive last confirmed the attempt."""
 
@@ -73,7 +73,7 @@ class Uploading:
 
     def _order(self, tip: int, directive: Directive) -> None:
         self.attempt, self.lineage, self.keep = tip, directive.lineage, directive.keep
-        limits = fork_steps(tip, directive.lineage)
+        limits = find_fork_steps(tip, directive.lineage)
         self.pending = {checkpoint for checkpoint in self.pending if within(checkpoint, limits)}
         self.uncommitted = {checkpoint for checkpoint in self.uncommitted if within(checkpoint, limits)}
         uploaded = [
@@ -90,7 +90,7 @@ class Uploading:
 
     def save(self, checkpoint: CheckpointId) -> None:
         """Of copies that were made for restarts alone."""
-        wanted = checkpoint in self.actor.memory and within(checkpoint, fork_steps(self.attempt, self.lineage))
+        wanted = checkpoint in self.actor.memory and within(checkpoint, find_fork_steps(self.attempt, self.lineage))
         if wanted and checkpoint not in self.saved:
             self.add(checkpoint)
 

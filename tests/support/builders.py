@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.status.job import CheckpointRef, CheckpointSeen, JobStatus, LineageLink, State
+from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink, ObservedCheckpoint, State
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import (
@@ -131,18 +131,18 @@ def world(of: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | None
     return World(now=NOW, job=of, pods=pods, agents=agents, cluster=CLUSTER, **fields)
 
 
-def status(state: State = State.RUNNING, attempt: int = 1, released: bool = True, **fields: Any) -> JobStatus:
+def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool = True, **fields: Any) -> JobStatus:
     base: dict[str, Any] = {
         "state": state,
         "reason": "Training",
         "message": "all 2 ranks train",
         "attempt": attempt,
-        "released": released,
+        "released": ranks_started,
         "next_incarnation": 2,
         "started_at": "2026-11-30T11:55:00Z",
         "state_since": "2026-11-30T11:56:00Z",
     }
-    if released:
+    if ranks_started:
         base["lineage"] = (LineageLink(attempt=attempt),)
     return JobStatus(**(base | fields))
 
@@ -150,11 +150,11 @@ def status(state: State = State.RUNNING, attempt: int = 1, released: bool = True
 def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:
     """Attempt 1 ran from step 0 and failed; attempt 2 is numbered and not released."""
     base: dict[str, Any] = {"parent": parent, "lineage": (LineageLink(attempt=parent),), "reason": "RankKilled"}
-    return status(State.RESTARTING, attempt, released=False, **(base | fields))
+    return status(State.RESTARTING, attempt, ranks_started=False, **(base | fields))
 
 
-def committed(step: int, attempt: int = 1) -> CheckpointSeen:
-    return CheckpointSeen(step=step, attempt=attempt, tier=Tier.S3, at="2026-11-30T11:59:00Z")
+def committed(step: int, attempt: int = 1) -> ObservedCheckpoint:
+    return ObservedCheckpoint(step=step, attempt=attempt, tier=Tier.S3, at="2026-11-30T11:59:00Z")
 
 
 def checkpoint(step: int, attempt: int = 1) -> CheckpointId:

@@ -1747,12 +1747,12 @@ spec:
                         - LogRule
                         - GpuFault
                         - SlowRank
-                        - ResourcesShort
+                        - ResourcePressure
                         - PrecisionUnavailable
                         - SpareNotReady
                         - AgentUnreachable
-                        - AgentsElsewhere
-                        - PodsApart
+                        - OperatorMismatch
+                        - NetworkPartition
                         - Failed
                         - Complete
               podTemplate:

@@ -13,7 +13,7 @@ from ciuic_api.names import (
     LABEL_WATCHDOG,
 )
 from ciuic_api.reasons import Reason
-from ciuic_api.remediation import next_step
+from ciuic_api.remediation import find_remediation
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.mutability import FIXED, WHILE_SUSPENDED
 
@@ -90,10 +90,10 @@ def reasons_markdown() -> str:
 
 def _next(reason: Reason) -> str:
     """Empty where there is nothing to do but to wait."""
-    step = next_step(reason, "default", "NAME", "NODE")
+    step = find_remediation(reason, "default", "NAME", "NODE")
     if step is None:
         return ""
-    return f"{step.first}, then `{step.command}`" if step.first else f"`{step.command}`"
+    return f"{step.prerequisite}, then `{step.command}`" if step.prerequisite else f"`{step.command}`"
 
 
 def _metadata() -> str:

@@ -32,26 +32,26 @@ class Stages(Schema):
     """Until a step was completed."""
 
 
-class Mark(Schema):
+class ProgressMark(Schema):
     """One moment at which a step of the lineage was seen completed."""
 
     step: int
-    at: int
+    elapsed_milliseconds: int
     """Milliseconds since the account began, those in which the job was suspended left out."""
-    kept: int
+    productive_milliseconds: int
     """Milliseconds until then that went into steps of the lineage."""
 
 
-class Account(Schema):
+class Goodput(Schema):
     """Where the job's time went since its ranks were let go for the first time. What was rolled back is taken out again."""
 
     since: str
     """RFC 3339, with milliseconds."""
-    suspended: int = 0
+    suspended_milliseconds: int = 0
     """Milliseconds of all suspensions that are over."""
     suspended_since: str | None = None
     """RFC 3339, with milliseconds; while it is set, the account stands still."""
     attempt: int = 0
     """The attempt that completed the newest step; while it trains, the time between its steps is kept."""
-    marks: Annotated[tuple[Mark, ...], Field(min_length=1, max_length=24)]
+    marks: Annotated[tuple[ProgressMark, ...], Field(min_length=1, max_length=24)]
     """The first two, two for each ten minutes of the last hour, and the newest ones; what lies between is taken from a line."""

@@ -8,13 +8,13 @@ from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.messages import FailureKind, Tier
 from ciuic_api.wire.phases import Phase
 
-from .goodput import Account, Stages
+from .goodput import Goodput, Stages
 
-LINEAGE_KEPT, LEDGER_KEPT, QUARANTINE_KEPT, SKIPS_KEPT = 16, 8, 8, 8
-AVOIDED_KEPT, GOING_KEPT = 8, 24
+MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
+MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
 """Entries of the status' lists: the API server refuses a whole status for one too many."""
-FINDINGS_KEPT = 4
-LEDGER_MAX = 20
+MAX_FINDINGS = 4
+MAX_FAILURE_HISTORY = 20
 """Room for the LEDGER_KEPT newest failures and for the older ones that limits still depend on."""
 MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
 
@@ -33,7 +33,7 @@ class State(enum.StrEnum):
 
 
 TERMINAL = frozenset({State.COMPLETE, State.FAILED})
-ENDING = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
+INACTIVE_STATES = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
 """In which no pod is wanted any more."""
 
 
@@ -42,7 +42,7 @@ class CheckpointRef(Schema):
     attempt: int
 
 
-class CheckpointSeen(Schema):
+class ObservedCheckpoint(Schema):
     step: int
     attempt: int
     tier: Tier
@@ -63,11 +63,11 @@ class LineageLink(Schema):
     attempt: int
     parent: int | None = None
     restored: CheckpointRef | None = None
-    skips: Annotated[tuple[SkippedSamples, ...], Truncated(SKIPS_KEPT)] = ()
+    skips: Annotated[tuple[SkippedSamples, ...], Truncated(MAX_SKIPS)] = ()
     """What it was told to leave out."""
 
 
-class RollbackWanted(Schema):
+class PendingRollback(Schema):
     """What the trainer asked for when the model's numbers went wrong, until the next attempt does it."""
 
     to_step: int
@@ -78,7 +78,7 @@ class RollbackWanted(Schema):
 class Quarantined(Schema):
     step: int
     attempt: int
-    why: Annotated[str, Truncated(512)]
+    message: Annotated[str, Truncated(512)]
 
 
 class RestartCounts(Schema):
@@ -88,7 +88,7 @@ class RestartCounts(Schema):
     """After faults of GPUs. They count against watchdog.restarts as those of software do."""
     disruption: int = 0
     """Pods and nodes that were taken away or lost; free."""
-    mistaken: int = 0
+    false_positive: int = 0
     """Of all of them, those of ranks that were said to stand still and completed another step before they were ended."""
 
 
@@ -104,7 +104,7 @@ class Failure(Schema):
     """When it was seen."""
     attempt: int = 0
     """The attempt that failed."""
-    evidence: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
     """Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot."""
     detected_seconds: int | None = None
     """From the failure to seeing it."""
@@ -112,7 +112,7 @@ class Failure(Schema):
     """From the failure to the next completed step; absent where a suspension came between."""
 
 
-class LedgerEntry(Schema):
+class FailureRecord(Schema):
     """One failure: for budgets and crash loops, and with what it cost."""
 
     at: str
@@ -121,9 +121,9 @@ class LedgerEntry(Schema):
     fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
     kind: FailureKind = FailureKind.OTHER
     """Classification of the error. OutOfMemory never counts against a node."""
-    counted: bool
+    counts_toward_limit: bool
     """False for disruptions, which are free."""
-    site: bool = False
+    correlated: bool = False
     """Many jobs, or several nodes of this one, failed at once: no node is blamed."""
     step: int
     """The newest completed step of what it had trained until it failed."""
@@ -144,24 +144,24 @@ class LedgerEntry(Schema):
     """Steps that were completed and had to be done again; absent until ranks were let go again."""
     stages: Stages | None = None
     """What the recovery took, stage by stage, in milliseconds."""
-    mistaken: bool = False
+    false_positive: bool = False
     """The ranks had moved on before they were ended: there was no need."""
     recovered: bool = False
     """A step was completed again. Stays false where the next failure, or a suspension, cut the recovery short."""
-    evidence: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
     """Where it is kept, once another failure has taken the place of this one in `lastFailure`."""
 
 
-class Pause(Schema):
+class RestartBackoff(Schema):
     """Before a restart, because the site is at fault or the same failure came again."""
 
     since: str | None = None
     until: str
     """RFC 3339."""
-    why: Annotated[str, Truncated(256)]
-    free: bool = False
+    message: Annotated[str, Truncated(256)]
+    exempt_from_limit: bool = False
     """Many jobs failed at once: the failure is not counted."""
-    again: bool = False
+    repeated_failure: bool = False
     """The failure is the job's own, and came twice: a third one ends the job."""
 
 
@@ -190,28 +190,28 @@ class ExclusionReason(enum.StrEnum):
     TERMINATING = "Terminating"
 
 
-class AvoidedNode(Schema):
+class ExcludedNode(Schema):
     """A node that the job's pods keep off: ranks failed there, or it is about to go."""
 
     node: str
     reason: ExclusionReason
     """Why the node is excluded. A Terminating node stays excluded for as long as it is tainted or cordoned."""
-    why: Annotated[str, Truncated(128)]
+    message: Annotated[str, Truncated(128)]
     until: str
     """RFC 3339; from then on it is like any other."""
     required: bool = True
     """False: no other node took the pod, so this one is only the last choice."""
 
     @property
-    def lost(self) -> bool:
+    def pod_lost(self) -> bool:
         return self.reason is ExclusionReason.POD_LOST
 
     @property
-    def going(self) -> bool:
+    def terminating(self) -> bool:
         return self.reason is ExclusionReason.TERMINATING
 
 
-class Budget(Schema):
+class RestartBudget(Schema):
     """The restarts that count toward watchdog.restarts.max."""
 
     times: Annotated[tuple[str, ...], Truncated(MAX_RESTARTS + 1)]
@@ -222,7 +222,7 @@ class Budget(Schema):
         return len(self.times)
 
 
-class Pace(Schema):
+class PhaseDuration(Schema):
     """How long ranks stay in one place in a phase: 99 of 100 movements were quicker."""
 
     phase: Phase
@@ -236,7 +236,7 @@ class SlowRank(Schema):
     since: str
     percent: int
     """What its own part of a micro-step takes, of what that of its peers takes."""
-    lasts: bool = False
+    sustained: bool = False
     """For a minute: it is told."""
     load_percent: int = 0
     """Runnable processes for each CPU of its node when that was told."""
@@ -251,9 +251,9 @@ class Condition(Schema):
     """Where it is so, of several places the first; absent: of the whole job."""
     rank: int | None = None
     node: str | None = None
-    evidence: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
     """Of ranks that stand still: where their stacks are kept."""
-    findings: Annotated[tuple[str, ...], Truncated(FINDINGS_KEPT)] = ()
+    findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
     """Stable identifiers of the problems in the message. They prevent repeated alerts for the same problem."""
     last_transition_time: str
     observed_generation: int = 0
@@ -268,20 +268,20 @@ class JobStatus(Schema):
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     attempt: int = 0
     """Life of the whole process group that is directed now; only grows within the run."""
-    released: bool = False
+    ranks_started: bool = False
     """The agents of `attempt` have been told to run. Persisted before they are told."""
     parent: int | None = None
     """The attempt whose checkpoints this one continues."""
     restored: CheckpointRef | None = None
     """What `attempt` started from; absent: step 0."""
-    lineage: Annotated[tuple[LineageLink, ...], Truncated(LINEAGE_KEPT)] = ()
+    lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
     """Newest links of the chain of attempts that were released; older ones are in S3."""
-    rollback: RollbackWanted | None = None
+    rollback: PendingRollback | None = None
     rollbacks: int = 0
     """How often the job went back to an older checkpoint because the model's numbers went wrong."""
     skipped_steps: int = 0
     """Completed steps on the lineage whose update was not applied."""
-    quarantined: Annotated[tuple[Quarantined, ...], Truncated(QUARANTINE_KEPT)] = ()
+    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
     """Checkpoints that could not be restored, and are not used again."""
     next_incarnation: int = 0
     """Number of the next pod. Persisted before the pod is created."""
@@ -290,7 +290,7 @@ class JobStatus(Schema):
     total_steps: int | None = None
     highest_step: int = 0
     """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
-    proven: bool = False
+    min_uptime_reached: bool = False
     """Ranks have run for ten minutes on end: of a command, whose steps are not known, it is all that speaks for it."""
     loss: str | None = None
     eval_loss: str | None = None
@@ -301,16 +301,16 @@ class JobStatus(Schema):
     spares: str | None = None
     """Spare pods that could take a slot at once, of those wanted: `1/1`. Absent: none is wanted."""
     restarts: RestartCounts = RestartCounts()
-    last_checkpoint: CheckpointSeen | None = None
+    last_checkpoint: ObservedCheckpoint | None = None
     """Newest checkpoint that every slot holds in memory, or that is in S3."""
-    last_committed: CheckpointSeen | None = None
+    last_committed: ObservedCheckpoint | None = None
     """Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts at step 0."""
     last_failure: Failure | None = None
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
-    ledger: Annotated[tuple[LedgerEntry, ...], Truncated(LEDGER_MAX)] = ()
+    failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
     """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
-    account: Account | None = None
+    goodput: Goodput | None = None
     """What ETTR is reckoned from. Of the built-in trainer only: the steps of a script are not known."""
     ettr: str | None = None
     """Share of the time since ranks were first let go, suspensions left out, that went into steps the model has: `0.973`."""
@@ -318,27 +318,27 @@ class JobStatus(Schema):
     """The same of the last hour."""
     lost_steps: int = 0
     """Steps that were completed and had to be done again, all restarts together."""
-    budget: Budget | None = None
+    budget: RestartBudget | None = None
     correlated_failure: CorrelatedFailure | None = None
-    pause: Pause | None = None
+    backoff: RestartBackoff | None = None
     """While it is set, what failed waits for its restart."""
-    avoided: Annotated[tuple[AvoidedNode, ...], Truncated(AVOIDED_KEPT + GOING_KEPT)] = ()
+    excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
     """Nodes that pods keep off after failures there; those of the annotation ciuic.io/avoid-nodes are beside it."""
-    paces: Annotated[tuple[Pace, ...], Truncated(16)] = ()
+    phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
     """What deadlines are computed from."""
-    paces_of: str = ""
+    phase_durations_hash: str = ""
     """Digest of what the paces belong to: another model, world or image has others."""
     slow_rank: SlowRank | None = None
-    evidence_number: int = 0
+    diagnostics_request_id: int = 0
     """Of the newest evidence that agents were asked for."""
-    evidence_since: str | None = None
+    diagnostics_request_time: str | None = None
     """Since when agents are asked for it, because no rank moves."""
-    restart_asked: Annotated[str, Truncated(64)] = ""
+    handled_restart_request: Annotated[str, Truncated(64)] = ""
     """Value of the annotation ciuic.io/restarted-at that ranks were restarted for, or had not run yet for."""
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""
     pod_template_hash: str | None = None
     """Of podTemplate and image when the attempt's pods were first created."""
-    started_at: str | None = None
-    finished_at: str | None = None
+    start_time: str | None = None
+    completion_time: str | None = None
     conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()

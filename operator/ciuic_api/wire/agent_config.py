@@ -43,10 +43,10 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     ranks_per_node: int
     accelerator: str
-    hub_url: str
+    server_url: str
     """`wss://host:port/v1/agent`"""
-    hub_ca_pem: str
-    contract: str = ""
+    server_ca_pem: str
+    compatibility_key: str = ""
     """As `ciuic_api.training.compatibility` writes it: manifests of another are refused."""
     command: tuple[str, ...] = ()
     """The researcher's own script; empty for the built-in trainer."""

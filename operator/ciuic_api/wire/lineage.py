@@ -51,7 +51,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     """What the attempt was told to leave out, and the checkpoint that it restored does not know."""
 
 
-def fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | None]:
+def find_fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | None]:
     """For each attempt on the lineage of `tip`, the highest step of its that counts; None means all of them.
 
     An attempt that started at step 0 ends the chain: nothing that came before it counts. An unknown parent ends it too.
@@ -70,32 +70,32 @@ def fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | None]:
     return limits
 
 
-def untold(restored: CheckpointId | None, attempts: Iterable[Attempt]) -> tuple[Skip, ...]:
+def collect_skips_since(restored: CheckpointId | None, attempts: Iterable[Attempt]) -> tuple[Skip, ...]:
     """What was left out since the checkpoint was made, each once: an attempt that starts from it is told again."""
-    maker = restored.attempt if restored is not None else 0
-    return tuple(dict.fromkeys(skip for link in attempts if link.attempt > maker for skip in link.skips))
+    writer = restored.attempt if restored is not None else 0
+    return tuple(dict.fromkeys(skip for link in attempts if link.attempt > writer for skip in link.skips))
 
 
-def chain(tip: int, attempts: Sequence[Attempt]) -> list[Attempt]:
+def trace_lineage(tip: int, attempts: Sequence[Attempt]) -> list[Attempt]:
     """The known links that lead to `tip`, oldest first, itself included."""
     known = {link.attempt: link for link in attempts}
-    return [known[number] for number in reversed(list(fork_steps(tip, attempts))) if number in known]
+    return [known[number] for number in reversed(list(find_fork_steps(tip, attempts))) if number in known]
 
 
-def counts(checkpoint: CheckpointId, tip: int, attempts: Sequence[Attempt]) -> bool:
-    limits = fork_steps(tip, attempts)
+def is_on_lineage(checkpoint: CheckpointId, tip: int, attempts: Sequence[Attempt]) -> bool:
+    limits = find_fork_steps(tip, attempts)
     if checkpoint.attempt not in limits:
         return False
     limit = limits[checkpoint.attempt]
     return limit is None or checkpoint.step <= limit
 
 
-def on_lineage(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
+def filter_by_lineage(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
     """Those that count, newest first."""
-    limits = fork_steps(tip, attempts)
-    kept = []
+    limits = find_fork_steps(tip, attempts)
+    eligible = []
     for checkpoint in checkpoints:
         limit = limits.get(checkpoint.attempt, -1)
         if limit is None or checkpoint.step <= limit:
-            kept.append(checkpoint)
-    return sorted(kept, reverse=True)
+            eligible.append(checkpoint)
+    return sorted(eligible, reverse=True)

@@ -46,7 +46,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """Base of everything on the wire."""
 
 
-LOADING = (Phase.INIT, Phase.DATA, Phase.RESTORE)
+LOADING_PHASES = (Phase.INIT, Phase.DATA, Phase.RESTORE)
 """Phases of a rank that may not have its shard yet."""
 
 
@@ -56,12 +56,12 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     step: Int64 = 0
     """Completed optimizer steps."""
     micro_step: Int64 = 0
-    unmoved_seconds: Seconds = 0.0
-    silent_seconds: Seconds = 0.0
+    stalled_seconds: Seconds = 0.0
+    no_output_seconds: Seconds = 0.0
     """Since when it has printed nothing, of one that does not tell where it is; 0 of all others."""
     exit_code: Int64 | None = None
     """None while it lives; negative for a signal, as subprocess says it."""
-    work_seconds: Seconds = 0.0
+    compute_seconds: Seconds = 0.0
     """What it does itself in a micro-step, without its waits for others; 0: not known."""
 
 
@@ -84,7 +84,7 @@ class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The first of the group is 1. Equal numbers meet."""
     operation: str
     """all_reduce, broadcast ..."""
-    over: bool = False
+    completed: bool = False
 
 
 class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -101,14 +101,14 @@ class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Of each process group the first call that is not over and the newest ones; empty where they are not recorded."""
 
 
-class Evidence(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
     """What was kept of a failure: of ranks that did not move, or of one that ended badly."""
 
     attempt: Int64
-    number: Int64 = 0
+    request_id: Int64 = 0
     """The one that the directive asked for; 0: taken unasked, because a rank ended."""
     stacks: tuple[Stack, ...] = ()
-    place: str = ""
+    uri: str = ""
     """Where all of it can be read: an s3:// address, or empty when it could not be uploaded."""
 
 
@@ -182,7 +182,7 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Verified as far as a listing and heads can tell: every shard there, with its size. Newest 8 of each lineage."""
     refused: tuple[str, ...] = ()
     """Manifests that were refused, each with its reason."""
-    contract: str = ""
+    compatibility_key: str = ""
     """Of the newest manifest, as `ciuic_api.training.compatibility` writes it; empty when there is none."""
     scanned_attempt: Int64 = 0
     """The attempt for which the run was looked at, after the ranks of the one before had ended here: what was seen
@@ -195,26 +195,26 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 class RestoreFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
-    why: str
+    message: str
 
 
 class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Nothing is wrong with the checkpoint, and it can not be had now, or takes long: the agent goes on, and no rank starts."""
 
     seconds: Seconds
-    why: str
+    message: str
 
 
 class Rollback(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Asked for by the built-in trainer: the model's numbers went wrong, and from the newest checkpoint they would again."""
 
-    why: str
+    message: str
     to_step: Int64 | None = None
     """The newest step that is not suspect; None: no checkpoint would help, the job is to stop."""
     skip: Skip | None = None
 
 
-class RemarkReason(enum.StrEnum):
+class WarningReason(enum.StrEnum):
     """The warnings from ranks that the operator turns into conditions. Warnings with other reasons are only logged."""
 
     STEP_SKIPPED = "StepSkipped"
@@ -222,7 +222,7 @@ class RemarkReason(enum.StrEnum):
     PRECISION_UNAVAILABLE = "PrecisionUnavailable"
 
 
-class Remark(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):
     """What a rank wants a person to know."""
 
     reason: str
@@ -253,7 +253,7 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     pending: Int64 = 0
     failing_seconds: Seconds = 0.0
     """How long uploads have been failing without a success; 0 when they do not."""
-    goes_on: bool = False
+    progressing: bool = False
     """Since the last failure S3 has taken a part of a shard: of a large one that may be all for an hour."""
     waiting_seconds: Seconds = 0.0
     """How long nothing has come to S3 while something waits for it."""
@@ -280,7 +280,7 @@ class GpuFault(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A critical error since the attempt began, by NVIDIA's number; 0: there was none."""
     recovery: Int64 = 0
     """nvmlDeviceGpuRecoveryAction_t: what has to be done before the GPU can be used again."""
-    silent: bool = False
+    unresponsive: bool = False
     """The driver has not answered for 10 s, of whichever GPU: `gpu` says nothing then."""
 
 
@@ -290,11 +290,11 @@ class LogPattern(Message, frozen=True, kw_only=True, omit_defaults=True):
     name: str
     pattern: str
     stop: str = ""
-    waits: bool = False
+    report_absence: bool = False
     """That there is no such line is worth a word, too."""
 
 
-class LogSeen(Message, frozen=True, kw_only=True, omit_defaults=True):
+class LogObservation(Message, frozen=True, kw_only=True, omit_defaults=True):
     """What the ranks of this pod have printed that a rule looks for, in the attempt that is reported."""
 
     name: str
@@ -323,7 +323,7 @@ class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
     """SHA-256 of its certificate, in hexadecimal: whoever shows another is somebody else."""
 
 
-class Neighbour(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Peer(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A pod that the agent pings."""
 
     slot: Int64
@@ -332,9 +332,9 @@ class Neighbour(Message, frozen=True, kw_only=True, omit_defaults=True):
     """None: the operator has not heard the pod since its own start. Agents keep what they were told before."""
 
 
-class NeighbourSeen(Message, frozen=True, kw_only=True, omit_defaults=True):
+class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
     incarnation: Int64
-    silent_seconds: Seconds
+    unreachable_seconds: Seconds
     """For how long it has been asked in vain; 0 when it answered last time."""
 
 
@@ -347,26 +347,26 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     state: AgentState
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
-    held: tuple[CheckpointId, ...] = ()
+    local_checkpoints: tuple[CheckpointId, ...] = ()
     """Complete and verified in this pod's memory tier, for all of its ranks."""
-    kept: tuple[CheckpointId, ...] = ()
+    replica_checkpoints: tuple[CheckpointId, ...] = ()
     """Complete copies of all shards of the slot before this one."""
     run: RunState | None = None
     """From slot 0 only."""
     restore_failed: RestoreFailure | None = None
-    restore_waits: RestoreWait | None = None
+    restore_wait: RestoreWait | None = None
     preflight: Preflight | None = None
     """None until it has been made."""
     rendezvous: str | None = None
     """`address:port` at which rank 0 of `attempt` could listen, if this were slot 0."""
     listener: Listener | None = None
-    neighbours: tuple[NeighbourSeen, ...] = ()
+    peers: tuple[PeerHealth, ...] = ()
     phase_times: tuple[PhaseTime, ...] = ()
-    evidence: Evidence | None = None
+    diagnostics: Diagnostics | None = None
     """The newest that was kept."""
-    log: tuple[LogSeen, ...] = ()
+    log: tuple[LogObservation, ...] = ()
     """For the patterns of the directive that a line has matched, or that are waited for."""
-    shortages: tuple[str, ...] = ()
+    resource_pressure: tuple[str, ...] = ()
     """What the pod is about to run out of: sentences that go on from its name."""
     gpu_faults: tuple[GpuFault, ...] = ()
     load: float = 0.0
@@ -374,10 +374,10 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     metrics: Metrics | None = None
     rollback: Rollback | None = None
     """Asked for by ranks of `attempt`, which end then."""
-    remarks: tuple[Remark, ...] = ()
+    warnings: tuple[RankWarning, ...] = ()
     """The newest of each reason, by ranks of `attempt`."""
     upload: UploadState = UploadState()
-    ending: bool = False
+    terminating: bool = False
     """The pod was asked to end: it stops its ranks, uploads what is left, and goes."""
     uploads_done: bool = False
     """After the ranks ended or stopped: everything that was to be uploaded is committed, or cannot be."""
@@ -400,7 +400,7 @@ class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     copy in memory fails its checksum."""
 
 
-class Keep(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
     """`spec.checkpoint.keep`."""
 
     last: int = 3
@@ -416,7 +416,7 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     rendezvous: str = ""
     restore: Restore | None = None
     """None together with `run` means: start at step 0."""
-    neighbours: tuple[Neighbour, ...] = ()
+    peers: tuple[Peer, ...] = ()
     token: str = ""
     """By which agents of one attempt know each other when they copy checkpoints; empty where they do not."""
     lineage: tuple[Attempt, ...] = ()
@@ -430,9 +430,9 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     grace_seconds: int = 30
     save: CheckpointId | None = None
     """Bring the copies of this checkpoint to S3, too: they were made for restarts alone, and pods that hold them are to go."""
-    keep: Keep = Keep()
+    keep: RetentionPolicy = RetentionPolicy()
     """May change while the job runs; slot 0 deletes by it."""
-    evidence: int = 0
+    diagnostics_request_id: int = 0
     """Collect evidence under this number, once; 0: none is wanted."""
     log_patterns: tuple[LogPattern, ...] = ()
     """What is to be looked for in the ranks' lines."""

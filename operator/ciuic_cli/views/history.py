@@ -12,9 +12,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ciuic_api.reasons import HARDWARE
+from ciuic_api.reasons import HARDWARE_REASONS
 from ciuic_api.status.goodput import STAGES
-from ciuic_api.status.job import LEDGER_KEPT, TERMINAL
+from ciuic_api.status.job import RECENT_FAILURES, TERMINAL
 
 Json = Mapping[str, Any]
 UNKNOWN = "-"
@@ -29,9 +29,9 @@ def history_view(job: Json) -> RenderableType:
     if not ledger:
         return Group(name.append("nothing has failed"), Text(totals(status, scripted), style="dim"))
     some = f"{len(ledger)} failures" if len(ledger) > 1 else "failure"
-    if len(ledger) > LEDGER_KEPT:
-        some = f"{LEDGER_KEPT} failures, and {len(ledger) - LEDGER_KEPT} older that restart limits depend on"
-    older = (status.get("restarts") or {}).get("total", 0) > len(ledger) or len(ledger) >= LEDGER_KEPT
+    if len(ledger) > RECENT_FAILURES:
+        some = f"{RECENT_FAILURES} failures, and {len(ledger) - RECENT_FAILURES} older that restart limits depend on"
+    older = (status.get("restarts") or {}).get("total", 0) > len(ledger) or len(ledger) >= RECENT_FAILURES
     name.append(f"the newest {some}" if older else some if len(ledger) > 1 else "1 failure")
     parts: list[RenderableType] = [
         name,
@@ -70,7 +70,7 @@ def _percent(share: str) -> str:
 def _class(entry: Json) -> str:
     if not entry.get("counted", True):
         return "disruption"
-    return "hardware" if entry.get("reason") in HARDWARE else "software"
+    return "hardware" if entry.get("reason") in HARDWARE_REASONS else "software"
 
 
 def _failures(ledger: list[Json], status: Json, scripted: bool) -> Table:

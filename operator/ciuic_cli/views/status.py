@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ciuic_api.names import slot_label
-from ciuic_api.remediation import next_step
+from ciuic_api.remediation import find_remediation
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.client.job_summary import Checkpoint, Failure, Snapshot, Warned
 
@@ -178,11 +178,11 @@ def _advice(job: Snapshot, now: datetime, options: str) -> list[RenderableType]:
     # A state whose command needs a place has it of the condition, or else the failure, of the same name: others were elsewhere.
     places = {failure.reason: (failure.node, failure.rank)} if failure else {}
     places |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
-    step = next_step(job.reason, job.namespace, job.name, *places.get(job.reason, (None, None)))
+    step = find_remediation(job.reason, job.namespace, job.name, *places.get(job.reason, (None, None)))
     for warning in warnings:
-        step = step or next_step(warning.kind, job.namespace, job.name, warning.node, warning.rank)
+        step = step or find_remediation(warning.kind, job.namespace, job.name, warning.node, warning.rank)
     if step is None and failure and job.state != "Complete":
-        step = next_step(failure.reason, job.namespace, job.name, failure.node, failure.rank)
+        step = find_remediation(failure.reason, job.namespace, job.name, failure.node, failure.rank)
     parts: list[RenderableType] = []
     if troubles.row_count or step:
         parts.append(Text())

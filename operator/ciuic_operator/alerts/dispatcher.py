@@ -16,44 +16,44 @@ from ciuic_operator.core.model import Job
 from ciuic_operator.core.receivers import ReceiverType
 
 from .model import Alert
-from .sender import Courier
-from .triggers import left_standing, raised, waits
+from .sender import AlertSender
+from .triggers import detect_alerts, is_waiting, resolve_open_alerts
 
 log = logging.getLogger(__name__)
 
 
-class Desk:
-    def __init__(self, couriers: Iterable[Courier], now: Callable[[], datetime]) -> None:
-        self._couriers = {courier.receiver.name: courier for courier in couriers}
+class AlertDispatcher:
+    def __init__(self, senders: Iterable[AlertSender], now: Callable[[], datetime]) -> None:
+        self._senders = {sender.receiver.name: sender for sender in senders}
         self._now = now
-        self._shown: dict[str, Job] = {}
+        self._observed: dict[str, Job] = {}
 
-    def show(self, job: Job) -> None:
+    def observe(self, job: Job) -> None:
         """`job.status` is in the API server. Showing the same again says nothing."""
-        shown = self._shown.get(job.uid)
-        self._shown[job.uid] = job
-        if shown is None or shown.status == job.status:
+        previous = self._observed.get(job.uid)
+        self._observed[job.uid] = job
+        if previous is None or previous.status == job.status:
             return
-        self._tell(job, raised(job, shown.status, self._now()))
-        if waits(shown.status) and not waits(job.status):
+        self._dispatch(job, detect_alerts(job, previous.status, self._now()))
+        if is_waiting(previous.status) and not is_waiting(job.status):
             self._withdraw(job.uid)
 
     def forget(self, job_uid: str) -> None:
         """The job is deleted."""
-        job = self._shown.pop(job_uid, None)
+        job = self._observed.pop(job_uid, None)
         if job is not None:
-            self._tell(job, left_standing(job, self._now()))
+            self._dispatch(job, resolve_open_alerts(job, self._now()))
         self._withdraw(job_uid)
 
-    def _tell(self, job: Job, alerts: Iterable[Alert]) -> None:
+    def _dispatch(self, job: Job, alerts: Iterable[Alert]) -> None:
         try:
             for alert in alerts:
                 for name in {route.receiver for route in job.spec.alerts or () if route.wants(alert.kind)}:
-                    courier = self._couriers.get(name)
-                    if courier is None or not courier.receiver.allows(job.namespace):
+                    sender = self._senders.get(name)
+                    if sender is None or not sender.receiver.allows(job.namespace):
                         continue  # The job's UnknownReceiver condition reports this.
-                    if not alert.quiet or courier.receiver.type is ReceiverType.ALERTMANAGER:
-                        courier.put(alert)
+                    if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
+                        sender.put(alert)
         except Exception:  # a mistake of ours in here must not hold up the job
             log.exception("%s/%s: alerts are not told", job.namespace, job.name)
 
@@ -61,14 +61,14 @@ class Desk:
         """Until it is cancelled."""
         # Proxies are those of the operator's environment: a cluster may have no other way to the chat's servers.
         async with aiohttp.ClientSession(trust_env=True) as session, asyncio.TaskGroup() as tasks:
-            for courier in self._couriers.values():
-                tasks.create_task(courier.run(session), name=f"alerts for {courier.receiver.name}")
+            for sender in self._senders.values():
+                tasks.create_task(sender.run(session), name=f"alerts for {sender.receiver.name}")
             await asyncio.Event().wait()
 
     async def flush(self, seconds: float) -> None:
         """At the end of the process: what waits is sent now, or never."""
         async with aiohttp.ClientSession(trust_env=True) as session:
-            tasks = [asyncio.create_task(courier.deliver(session, last=True)) for courier in self._couriers.values()]
+            tasks = [asyncio.create_task(sender.deliver(session, last=True)) for sender in self._senders.values()]
             if tasks:
                 _, late = await asyncio.wait(tasks, timeout=seconds)
                 for task in late:
@@ -76,5 +76,5 @@ class Desk:
                 await asyncio.gather(*tasks, return_exceptions=True)
 
     def _withdraw(self, job_uid: str) -> None:
-        for courier in self._couriers.values():
-            courier.withdraw(job_uid)
+        for sender in self._senders.values():
+            sender.withdraw(job_uid)

@@ -19,7 +19,7 @@ class Severity(enum.StrEnum):
 @dataclass(frozen=True, kw_only=True)
 class Alert:
     kind: AlertKind
-    over: bool = False
+    resolved: bool = False
     """What an earlier alert of this kind said has ended."""
     quiet: bool = False
     """Such an end is no news: only receivers hear of it that keep an alert until it ends."""
@@ -35,26 +35,26 @@ class Alert:
     slot: int | None = None
     rank: int | None = None
     node: str | None = None
-    evidence: str | None = None
+    diagnostics_uri: str | None = None
     """Where stacks and last lines are kept."""
     step: int | None = None
     """Highest completed step; None where steps are not known."""
-    kept_step: int | None = None
+    checkpoint_step: int | None = None
     """The step that the job goes on from, or could go on from."""
     seconds: int | None = None
     """How long the recovery, or the whole job, took."""
 
     @property
     def severity(self) -> Severity:
-        if self.over or self.kind in (AlertKind.RECOVERED, AlertKind.COMPLETE):
+        if self.resolved or self.kind in (AlertKind.RECOVERED, AlertKind.COMPLETE):
             return Severity.INFO
         return Severity.CRITICAL if self.kind is AlertKind.FAILED else Severity.WARNING
 
     @property
     def lost_steps(self) -> int | None:
-        if self.step is None or self.kept_step is None:
+        if self.step is None or self.checkpoint_step is None:
             return None
-        return max(0, self.step - self.kept_step)
+        return max(0, self.step - self.checkpoint_step)
 
 
 @dataclass(frozen=True, kw_only=True)

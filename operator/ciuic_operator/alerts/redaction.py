@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote, unquote_plus, urlsplit
 
 MASK = "***"
-SHORTEST = 5
+MIN_SECRET_CHARACTERS = 5
 """Shorter parts of a URL (v1, send) are words, not secrets; masking them would make errors unreadable."""
 HEADER_SAFE = range(0x21, 0x7F)
 
@@ -20,7 +20,7 @@ class Secrets:
     """Signs, where the receiver asks for it."""
 
 
-def problem(secrets: Secrets) -> str:
+def validate_secrets(secrets: Secrets) -> str:
     """A sentence about what makes them unusable, which does not quote them; empty when nothing does."""
     if not secrets.url:
         return "its Secret has no key `url`; add one with the whole URL of the robot"
@@ -35,41 +35,41 @@ def problem(secrets: Secrets) -> str:
     return ""
 
 
-def redacted(text: str, secrets: Secrets) -> str:
+def redact(text: str, secrets: Secrets) -> str:
     """The text without anything of the URL but its host, and without the key: in parts, too, and however a server spells them."""
-    longest_first = sorted(_parts(secrets), key=len, reverse=True)
-    spelled = "|".join("".join(map(_spelled, part)) for part in longest_first)
-    return re.sub(spelled, MASK, text, flags=re.IGNORECASE) if spelled else text
+    longest_first = sorted(_collect_secret_parts(secrets), key=len, reverse=True)
+    pattern = "|".join("".join(map(_build_character_pattern, part)) for part in longest_first)
+    return re.sub(pattern, MASK, text, flags=re.IGNORECASE) if pattern else text
 
 
-def _spelled(sign: str) -> str:
+def _build_character_pattern(character: str) -> str:
     """A pattern for what URLs, JSON and HTML make of it. Atomic: whoever answers chooses the text, and must not choose how long
     this takes."""
-    if sign.isascii() and sign.isalnum():
-        return sign
-    code, percent = ord(sign), "".join(f"%(?:25)?{byte:02x}" for byte in sign.encode(errors="replace"))
-    plain = re.escape(sign)
+    if character.isascii() and character.isalnum():
+        return character
+    code, percent = ord(character), "".join(f"%(?:25)?{byte:02x}" for byte in character.encode(errors="replace"))
+    plain = re.escape(character)
     escaped = (
         percent,
         rf"\\u{code:04x}",
         f"&#0*{code};",
         f"&#x0*{code:x};",
-        re.escape(html.escape(sign)),
+        re.escape(html.escape(character)),
         rf"\\{plain}",
     )
-    return f"(?>{'|'.join(escaped)}|{plain if sign != ' ' else '[ +]'})"
+    return f"(?>{'|'.join(escaped)}|{plain if character != ' ' else '[ +]'})"
 
 
-def _parts(secrets: Secrets) -> set[str]:
-    found = {secrets.url}
+def _collect_secret_parts(secrets: Secrets) -> set[str]:
+    parts = {secrets.url}
     try:
         url = urlsplit(secrets.url)
     except ValueError:
         url = urlsplit("")
-    found |= {url.path, url.query, url.fragment, url.username or "", url.password or ""}
-    found |= set(url.path.split("/"))
-    found |= {value for pair in url.query.split("&") for value in pair.split("=", 1)[1:]}
-    found |= {decode(part) for part in found for decode in (unquote, unquote_plus)}
-    found.add(base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode())
-    long = {part for part in found if len(part) >= SHORTEST}
+    parts |= {url.path, url.query, url.fragment, url.username or "", url.password or ""}
+    parts |= set(url.path.split("/"))
+    parts |= {value for pair in url.query.split("&") for value in pair.split("=", 1)[1:]}
+    parts |= {decode(part) for part in parts for decode in (unquote, unquote_plus)}
+    parts.add(base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode())
+    long = {part for part in parts if len(part) >= MIN_SECRET_CHARACTERS}
     return long | ({secrets.key} if secrets.key else set())

@@ -7,38 +7,38 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.remediation import Step, next_step
+from ciuic_api.remediation import Remediation, find_remediation
 from ciuic_api.spec.alerts import AlertKind
 
 from .model import Alert, Severity
 
 
 @dataclass(frozen=True, kw_only=True)
-class Words:
+class Locale:
     """One language. Texts in braces are filled by `told`."""
 
     headlines: Mapping[AlertKind, str]
-    over: Mapping[AlertKind, str]
+    resolved_headlines: Mapping[AlertKind, str]
     """Headlines of what has ended."""
-    done: Mapping[AlertKind, str]
+    actions: Mapping[AlertKind, str]
     """What the operator did or does."""
-    what: str
-    where: str
+    reason: str
+    location: str
     slot: str
     rank: str
     node: str
-    joined: str
+    separator: str
     """Between slot, rank and node."""
-    did: str
-    took: str
+    action: str
+    duration: str
     recovered_in: str
     ran_for: str
-    cost: str
+    impact: str
     lost: str
-    unsafe: str
+    not_uploaded: str
     """Steps that only the pods' memory may still hold."""
     nothing_lost: str
-    evidence: str
+    diagnostics: str
     details: str
     next: str
     then: str
@@ -47,15 +47,15 @@ class Words:
     more: str
     dropped: str
     meanings: Mapping[Reason, str]
-    first: Mapping[Reason, str]
+    prerequisites: Mapping[Reason, str]
     """What has to be done before the command, where there is such a thing."""
 
-    def meaning(self, reason: str) -> str:
+    def describe_reason(self, reason: str) -> str:
         return next((text for known, text in self.meanings.items() if known == reason), "")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Told:
+class RenderedAlert:
     """Plain text in parts. Nothing is escaped yet."""
 
     severity: Severity
@@ -67,58 +67,60 @@ class Told:
     next: tuple[str, str, str] | None = None
     """Label, what has to be done first, and the command to type."""
 
-    def brief(self) -> "Told":
+    def without_details(self) -> "RenderedAlert":
         return replace(self, lines=(), details=None, next=None)
 
 
-def told(alert: Alert, words: Words) -> Told:
+def render_alert(alert: Alert, locale: Locale) -> RenderedAlert:
     name = f"{alert.namespace}/{alert.job}"
-    headline = (words.over if alert.over else words.headlines)[alert.kind]
-    return Told(
+    headline = (locale.resolved_headlines if alert.resolved else locale.headlines)[alert.kind]
+    return RenderedAlert(
         severity=alert.severity,
-        headline=headline.format(job=name, reason=alert.reason, took=span(alert.seconds or 0)),
-        lines=tuple(_lines(alert, words)),
-        details=(words.details, alert.message) if alert.message else None,
-        next=(words.next, *_next(alert, words)),
+        headline=headline.format(job=name, reason=alert.reason, took=format_duration(alert.seconds or 0)),
+        lines=tuple(_render_lines(alert, locale)),
+        details=(locale.details, alert.message) if alert.message else None,
+        next=(locale.next, *_render_remediation(alert, locale)),
     )
 
 
-def _lines(alert: Alert, words: Words) -> list[tuple[str, str]]:
+def _render_lines(alert: Alert, locale: Locale) -> list[tuple[str, str]]:
     lines: list[tuple[str, str]] = []
-    meaning = words.meaning(alert.reason)
+    meaning = locale.describe_reason(alert.reason)
     if meaning and alert.kind not in (AlertKind.COMPLETE, AlertKind.NO_CHECKPOINT_YET):
-        lines.append((words.what, f"{alert.reason}: {meaning}"))
-    places = ((words.slot, alert.slot), (words.rank, alert.rank), (words.node, alert.node))
-    where = words.joined.join(text.format(place) for text, place in places if place is not None)
-    if where:
-        lines.append((words.where, where))
-    if not alert.over and (did := words.done.get(alert.kind)):
-        lines.append((words.did, did.format(attempt=alert.attempt, restarts=alert.restarts)))
+        lines.append((locale.reason, f"{alert.reason}: {meaning}"))
+    locations = ((locale.slot, alert.slot), (locale.rank, alert.rank), (locale.node, alert.node))
+    location = locale.separator.join(text.format(value) for text, value in locations if value is not None)
+    if location:
+        lines.append((locale.location, location))
+    if not alert.resolved and (action := locale.actions.get(alert.kind)):
+        lines.append((locale.action, action.format(attempt=alert.attempt, restarts=alert.restarts)))
     if alert.seconds is not None:
-        took = words.recovered_in if alert.kind is AlertKind.RECOVERED else words.ran_for
-        lines.append((words.took, took.format(took=span(alert.seconds))))
+        template = locale.recovered_in if alert.kind is AlertKind.RECOVERED else locale.ran_for
+        lines.append((locale.duration, template.format(took=format_duration(alert.seconds))))
     if (lost := alert.lost_steps) is not None:
-        text = words.lost if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else words.unsafe
-        cost = text.format(lost=lost, step=alert.step, kept=alert.kept_step)
-        lines.append((words.cost, cost if lost else words.nothing_lost))
-    if alert.evidence:
-        lines.append((words.evidence, alert.evidence))
+        text = locale.lost if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else locale.not_uploaded
+        cost = text.format(lost=lost, step=alert.step, kept=alert.checkpoint_step)
+        lines.append((locale.impact, cost if lost else locale.nothing_lost))
+    if alert.diagnostics_uri:
+        lines.append((locale.diagnostics, alert.diagnostics_uri))
     return lines
 
 
-def _next(alert: Alert, words: Words) -> tuple[str, str]:
+def _render_remediation(alert: Alert, locale: Locale) -> tuple[str, str]:
     """There is always a command: to look, if nothing else."""
-    look = Step(f"kubectl deepseek status {alert.job} -n {alert.namespace}")
-    step = look
-    if not alert.over and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
-        step = next_step(alert.reason, alert.namespace, alert.job, alert.node, alert.rank) or look
-    if not step.first:
+    show_status = Remediation(f"kubectl deepseek status {alert.job} -n {alert.namespace}")
+    step = show_status
+    if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
+        step = find_remediation(alert.reason, alert.namespace, alert.job, alert.node, alert.rank) or show_status
+    if not step.prerequisite:
         return "", step.command
-    first = next((text for known, text in words.first.items() if known == alert.reason), step.first)
-    return first, step.command
+    prerequisite = next(
+        (text for known, text in locale.prerequisites.items() if known == alert.reason), step.prerequisite
+    )
+    return prerequisite, step.command
 
 
-def span(seconds: int) -> str:
+def format_duration(seconds: int) -> str:
     """Two units at most, in signs that both languages read: 42 s, 3 min 5 s, 2 h 10 min, 3 d 4 h."""
     for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s")):
         if seconds >= size:

@@ -14,60 +14,60 @@ from pathlib import Path
 
 import aiohttp
 
-from ciuic_operator.alerts.formats.http import Answer, Outcome, Outgoing, Verdict
+from ciuic_operator.alerts.formats.http import DeliveryResult, Outcome, Request, Response
 from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.telemetry.metrics import Metrics
 
 from .formats import FORMATS
 from .model import Alert, Message
-from .queue import Mailbox
-from .redaction import Secrets, problem, redacted
+from .queue import AlertQueue
+from .redaction import Secrets, redact, validate_secrets
 
 log = logging.getLogger(__name__)
 
-ANSWER_SECONDS = 10.0
-ANSWER_BYTES = 4096
+RESPONSE_TIMEOUT_SECONDS = 10.0
+MAX_RESPONSE_BYTES = 4096
 """Of an answer that are read."""
-QUOTED = 200
+MAX_ERROR_CHARACTERS = 200
 """Characters of an answer that an error repeats."""
 
 
-class Courier:
-    def __init__(self, receiver: Receiver, folder: Path, metrics: Metrics, now: Callable[[], datetime]) -> None:
+class AlertSender:
+    def __init__(self, receiver: Receiver, secret_dir: Path, metrics: Metrics, now: Callable[[], datetime]) -> None:
         self.receiver = receiver
-        self._folder = folder
+        self._secret_dir = secret_dir
         """Its Secret, mounted: read for each message, so that a changed or late Secret needs no restart."""
         self._metrics = metrics
         self._now = now
-        self._mailbox = Mailbox()
-        self._put = asyncio.Event()
-        self._said = ""
+        self._queue = AlertQueue()
+        self._wakeup = asyncio.Event()
+        self._last_error = ""
         self._dropped = 0
         """As the metric has it."""
         metrics.receiver(receiver.name)
 
     def put(self, alert: Alert) -> None:
-        self._mailbox.put(alert, time.monotonic())
-        self._put.set()
+        self._queue.put(alert, time.monotonic())
+        self._wakeup.set()
 
     def withdraw(self, job_uid: str) -> None:
-        self._mailbox.withdraw(job_uid)
+        self._queue.withdraw(job_uid)
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Until it is cancelled."""
         while True:
-            self._put.clear()
-            wait = self._mailbox.due_in(time.monotonic())
+            self._wakeup.clear()
+            wait = self._queue.due_in(time.monotonic())
             if wait is None or wait > 0:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
-                        await self._put.wait()
+                        await self._wakeup.wait()
                 continue
             await self.deliver(session)
 
     async def deliver(self, session: aiohttp.ClientSession, *, last: bool = False) -> None:
         """One message with all that the mailbox gives out."""
-        batch = self._mailbox.take(time.monotonic(), last=last)
+        batch = self._queue.take(time.monotonic(), last=last)
         if batch.entries:
             message = Message(
                 receiver=self.receiver.name,
@@ -76,74 +76,78 @@ class Courier:
                 dropped=batch.dropped,
             )
             try:
-                verdict, asked_seconds = await self._exchange(session, message)
+                result, retry_after_seconds = await self._send(session, message)
             except asyncio.CancelledError:
-                self._mailbox.failed(batch, time.monotonic())
+                self._queue.mark_failed(batch, time.monotonic())
                 raise
-            match verdict.outcome:
+            match result.outcome:
                 case Outcome.SENT:
-                    self._mailbox.sent(batch, time.monotonic())
+                    self._queue.mark_sent(batch, time.monotonic())
                     self._metrics.alerts_sent(self.receiver.name, len(batch.entries))
-                case Outcome.LATER:
-                    self._mailbox.failed(batch, time.monotonic(), asked_seconds)
-                case Outcome.REFUSED:
-                    self._mailbox.refused(batch, time.monotonic())
-            self._say(verdict)
-        self._metrics.alerts_dropped(self.receiver.name, self._mailbox.dropped - self._dropped)
-        self._dropped = self._mailbox.dropped
+                case Outcome.RETRY:
+                    self._queue.mark_failed(batch, time.monotonic(), retry_after_seconds)
+                case Outcome.REJECTED:
+                    self._queue.mark_rejected(batch, time.monotonic())
+            self._report_result(result)
+        self._metrics.alerts_dropped(self.receiver.name, self._queue.dropped - self._dropped)
+        self._dropped = self._queue.dropped
 
-    async def _exchange(self, session: aiohttp.ClientSession, message: Message) -> tuple[Verdict, float]:
-        secrets = Secrets(*(_content(self._folder / name) for name in ("url", "secret")))
-        if unusable := problem(secrets):
-            return Verdict(Outcome.LATER, unusable), 0.0
-        form = FORMATS[self.receiver.type]
+    async def _send(self, session: aiohttp.ClientSession, message: Message) -> tuple[DeliveryResult, float]:
+        secrets = Secrets(*(_read_secret(self._secret_dir / name) for name in ("url", "secret")))
+        if problem_text := validate_secrets(secrets):
+            return DeliveryResult(Outcome.RETRY, problem_text), 0.0
+        receiver_format = FORMATS[self.receiver.type]
         try:
-            answer = await _post(session, form.compose(message, secrets, self._now()))
-            verdict = form.judge(answer)
+            response = await _post(session, receiver_format.build_request(message, secrets, self._now()))
+            result = receiver_format.check_response(response)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
-            words = f"{type(error).__name__}: {error}".removesuffix(": ")
-            return Verdict(Outcome.LATER, redacted(words, secrets)), 0.0
+            description = f"{type(error).__name__}: {error}".removesuffix(": ")
+            return DeliveryResult(Outcome.RETRY, redact(description, secrets)), 0.0
         except Exception:  # noqa: BLE001 - a mistake of ours must cost no more than this message; logged by _say, redacted
-            return Verdict(Outcome.REFUSED, redacted(traceback.format_exc(), secrets)), 0.0
-        return Verdict(verdict.outcome, redacted(verdict.why, secrets)[:QUOTED]), answer.retry_after_seconds
+            return DeliveryResult(Outcome.REJECTED, redact(traceback.format_exc(), secrets)), 0.0
+        return DeliveryResult(
+            result.outcome, redact(result.error, secrets)[:MAX_ERROR_CHARACTERS]
+        ), response.retry_after_seconds
 
-    def _say(self, verdict: Verdict) -> None:
+    def _report_result(self, result: DeliveryResult) -> None:
         """A failure is logged when it is new."""
-        if verdict.outcome is not Outcome.SENT:
+        if result.outcome is not Outcome.SENT:
             self._metrics.alert_failed(self.receiver.name)
-        if verdict.why == self._said:
+        if result.error == self._last_error:
             return
-        if verdict.outcome is Outcome.SENT:
+        if result.outcome is Outcome.SENT:
             log.info("alerts reach receiver %s again", self.receiver.name)
         else:
-            then = "tried again later" if verdict.outcome is Outcome.LATER else "not tried again"
-            log.warning("alerts for receiver %s are not delivered, %s: %s", self.receiver.name, then, verdict.why)
-        self._said = verdict.why
+            then = "tried again later" if result.outcome is Outcome.RETRY else "not tried again"
+            log.warning("alerts for receiver %s are not delivered, %s: %s", self.receiver.name, then, result.error)
+        self._last_error = result.error
 
 
-async def _post(session: aiohttp.ClientSession, outgoing: Outgoing) -> Answer:
+async def _post(session: aiohttp.ClientSession, request: Request) -> Response:
     # A redirect would carry the message, and a signature, to somebody whom nobody has named.
     async with session.post(
-        outgoing.url,
-        data=outgoing.body,
-        headers={"Content-Type": "application/json; charset=utf-8", **outgoing.headers},
+        request.url,
+        data=request.body,
+        headers={"Content-Type": "application/json; charset=utf-8", **request.headers},
         allow_redirects=False,
-        timeout=aiohttp.ClientTimeout(total=ANSWER_SECONDS),
+        timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_SECONDS),
     ) as response:
         body = b""
         # Some never end their answer: what has come is judged.
         with contextlib.suppress(TimeoutError, aiohttp.ClientError):
-            while len(body) < ANSWER_BYTES and (piece := await response.content.read(ANSWER_BYTES - len(body))):
-                body += piece
-        asked = response.headers.get("Retry-After", "")
-        return Answer(
+            while len(body) < MAX_RESPONSE_BYTES and (
+                chunk := await response.content.read(MAX_RESPONSE_BYTES - len(body))
+            ):
+                body += chunk
+        retry_after = response.headers.get("Retry-After", "")
+        return Response(
             status=response.status,
             body=body.decode(errors="replace"),
-            retry_after_seconds=float(asked) if asked.isdecimal() else 0.0,
+            retry_after_seconds=float(retry_after) if retry_after.isdecimal() else 0.0,
         )
 
 
-def _content(path: Path) -> str:
+def _read_secret(path: Path) -> str:
     try:
         return path.read_text().strip()
     except (OSError, UnicodeDecodeError):

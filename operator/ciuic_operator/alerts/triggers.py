@@ -10,16 +10,15 @@ from typing import Any
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
-from ciuic_api.status.job import ENDING, TERMINAL, Condition, Failure, JobStatus, LedgerEntry, State
+from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Condition, Failure, FailureRecord, JobStatus, State
 from ciuic_operator.core.model import Job, reached
 from ciuic_operator.core.status import held, seconds_since
 
 from .model import Alert
 
-NEEDS_SOMEBODY = frozenset(
+NEEDS_INTERVENTION = frozenset(
     {
         Reason.INVALID_SPEC,
-        Reason.WATCHDOG_CONTRADICTION,
         Reason.MEMORY_TIER_TOO_SMALL,
         Reason.WAITING_FOR_OLD_PODS,
         Reason.UNSCHEDULABLE,
@@ -29,12 +28,12 @@ NEEDS_SOMEBODY = frozenset(
         Reason.AGENT_UNREACHABLE,
         Reason.PREFLIGHT_FAILED,
         Reason.GPU_FAULT,
-        Reason.SITE_FAULT,
+        Reason.CORRELATED_FAILURE,
         Reason.WAITING_FOR_STORE,
         Reason.WAITING_FOR_CHECKPOINT,
         Reason.STORE_REFUSED,
         Reason.RUN_OWNED,
-        Reason.RUN_OWNED_ELSEWHERE,
+        Reason.RUN_OWNED_BY_OTHER_CLUSTER,
     }
 )
 """With one of these a job that has not ended waits, and mostly waits for ever."""
@@ -42,119 +41,126 @@ NEEDS_SOMEBODY = frozenset(
 CONDITIONS = (
     AlertKind.CHECKPOINT_STALE,
     AlertKind.STALLED,
-    AlertKind.LOG_RULE,
+    AlertKind.LOG_RULE_TRIGGERED,
     AlertKind.GPU_FAULT,
-    AlertKind.RESOURCES_SHORT,
+    AlertKind.RESOURCE_PRESSURE,
     AlertKind.SLOW_RANK,
     AlertKind.PRECISION_UNAVAILABLE,
     AlertKind.SPARE_NOT_READY,
     AlertKind.AGENT_UNREACHABLE,
-    AlertKind.AGENTS_ELSEWHERE,
-    AlertKind.PODS_APART,
+    AlertKind.OPERATOR_MISMATCH,
+    AlertKind.NETWORK_PARTITION,
 )
 """Told when the condition of the same name begins to hold, and when it ceases to."""
-TOLD_ONCE = (AlertKind.LOG_RULE, AlertKind.GPU_FAULT, AlertKind.PRECISION_UNAVAILABLE)
+ONE_SHOT_KINDS = (AlertKind.LOG_RULE_TRIGGERED, AlertKind.GPU_FAULT, AlertKind.PRECISION_UNAVAILABLE)
 """Of which it is no news that they hold no more: other ranks run, or the rule or the pod is gone. What joins is told."""
-OF_AN_ATTEMPT = (AlertKind.STALLED, AlertKind.AGENT_UNREACHABLE, AlertKind.SLOW_RANK, AlertKind.PODS_APART)
+PER_ATTEMPT_KINDS = (AlertKind.STALLED, AlertKind.AGENT_UNREACHABLE, AlertKind.SLOW_RANK, AlertKind.NETWORK_PARTITION)
 """They end with it: nothing moves or is heard again by itself."""
 
 
-def waits(status: JobStatus) -> bool:
+def is_waiting(status: JobStatus) -> bool:
     """Whether an alert of kind Waiting about this job is still true. A restart, which is told as such, may have the same reason."""
     return (
         status.state not in (*TERMINAL, State.RUNNING)
-        and status.reason in NEEDS_SOMEBODY
+        and status.reason in NEEDS_INTERVENTION
         and not status.announces_restart
     )
 
 
-def restarts(status: JobStatus) -> bool:
+def is_restarting(status: JobStatus) -> bool:
     """Whether an alert of kind Restarting about this job is still true: the attempt after a failure does not train yet."""
     failure = status.last_failure
     if failure is None or failure.recovered_seconds is not None or status.attempt != failure.attempt + 1:
         return False
-    return status.state not in ENDING
+    return status.state not in INACTIVE_STATES
 
 
-def raised(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]:
+def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]:
     """`job.status` is what was persisted after `before`."""
     after = job.status
-    alert = _about(job, now)
+    alert = _make_alert_factory(job, now)
     # A script's steps are its own affair.
     step, committed, restored = None, None, None
     if job.spec.training is not None:
         step = reached(after)
         committed = after.last_committed.step if after.last_committed is not None else 0
         restored = after.restored.step if after.restored is not None else 0
-    failures = _unbroken(after.ledger)
+    failures = _find_consecutive_failures(after.failure_history)
     failed_at = failures[0].step if failures and step is not None else None
     failure = after.last_failure
     restarted = after.restarts.total > before.restarts.total
-    pods_end = after.state in ENDING
+    inactive = after.state in INACTIVE_STATES
 
     if restarted and failure is not None:
-        yield alert(kind=AlertKind.RESTARTING, step=step, **_told_of(failure))
+        yield alert(kind=AlertKind.RESTARTING, step=step, **_get_failure_fields(failure))
     if step is not None and after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
-        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=failed_at, kept_step=restored)
-    if failure is not None and failure.recovered_seconds is not None and not _same_recovery(failure, before):
+        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=failed_at, checkpoint_step=restored)
+    if failure is not None and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
         yield alert(
             kind=AlertKind.RECOVERED,
             step=failed_at,
-            kept_step=restored,
-            **(_told_of(failure) | {"seconds": _stood_seconds(failures, failure.recovered_seconds, now)}),
+            checkpoint_step=restored,
+            **(
+                _get_failure_fields(failure)
+                | {"seconds": _compute_downtime_seconds(failures, failure.recovered_seconds, now)}
+            ),
         )
-    if waits(after) and (before.reason != after.reason or not waits(before)):
+    if is_waiting(after) and (before.reason != after.reason or not is_waiting(before)):
         yield alert(kind=AlertKind.WAITING)
-    if waits(before) and not waits(after):
-        yield alert(kind=AlertKind.WAITING, over=True, quiet=after.state in TERMINAL, message="")
-    if restarts(before) and not restarts(after):
-        yield alert(kind=AlertKind.RESTARTING, over=True, quiet=True, message="")
+    if is_waiting(before) and not is_waiting(after):
+        yield alert(kind=AlertKind.WAITING, resolved=True, quiet=after.state in TERMINAL, message="")
+    if is_restarting(before) and not is_restarting(after):
+        yield alert(kind=AlertKind.RESTARTING, resolved=True, quiet=True, message="")
     for kind in CONDITIONS:
-        known, holds = held(before, kind), held(after, kind)
-        if holds and (
-            not known or known.reason != holds.reason or (kind in TOLD_ONCE and _has_new_finding(known, holds))
+        previous, current = held(before, kind), held(after, kind)
+        if current and (
+            not previous
+            or previous.reason != current.reason
+            or (kind in ONE_SHOT_KINDS and _has_new_finding(previous, current))
         ):
             # The place is that of the first sentence, which may have been told before.
-            is_same = known is not None and kind in TOLD_ONCE and known.slot == holds.slot
-            placed = {"message": holds.message} if is_same else _placed(holds)
-            yield alert(kind=kind, reason=str(kind), step=step, kept_step=committed, **placed)
-        elif known and not holds and kind not in TOLD_ONCE:
+            is_same = previous is not None and kind in ONE_SHOT_KINDS and previous.slot == current.slot
+            details = {"message": current.message} if is_same else _get_detail_fields(current)
+            yield alert(kind=kind, reason=str(kind), step=step, checkpoint_step=committed, **details)
+        elif previous and not current and kind not in ONE_SHOT_KINDS:
             # What the end of the pods has ended was not put right. Uploads go on until then.
-            gone = pods_end and kind is not AlertKind.CHECKPOINT_STALE
-            ended = after.attempt != before.attempt or not before.released
-            quiet = gone or (ended and kind in OF_AN_ATTEMPT)
-            over = partial(alert, over=True, quiet=quiet, message="")
-            yield over(kind=kind, reason=str(kind), step=step, kept_step=committed)
+            pods_removed = inactive and kind is not AlertKind.CHECKPOINT_STALE
+            attempt_ended = after.attempt != before.attempt or not before.ranks_started
+            quiet = pods_removed or (attempt_ended and kind in PER_ATTEMPT_KINDS)
+            resolution = partial(alert, over=True, quiet=quiet, message="")
+            yield resolution(kind=kind, reason=str(kind), step=step, checkpoint_step=committed)
     if after.state in TERMINAL and before.state is not after.state:
         # After a resume the first is anew.
-        begun = (after.started_at, after.account.since if after.account is not None else None)
-        seconds = int(max(seconds_since(one, now) for one in begun if one is not None))
+        start_times = (after.start_time, after.goodput.since if after.goodput is not None else None)
+        seconds = int(max(seconds_since(start, now) for start in start_times if start is not None))
         if after.state is State.COMPLETE:
             yield alert(kind=AlertKind.COMPLETE, step=step, seconds=seconds)
         else:
             # Older failures were recovered from: only the one that ended the job says where.
-            where = _told_of(failure) if failure is not None and failure.at == after.finished_at else {}
-            told = where | {"reason": after.reason, "message": after.message, "seconds": seconds}
-            kept = committed if after.reason != Reason.CHECKPOINTS_LOST else None
-            yield alert(kind=AlertKind.FAILED, step=step, kept_step=kept, **told)
+            location = (
+                _get_failure_fields(failure) if failure is not None and failure.at == after.completion_time else {}
+            )
+            fields = location | {"reason": after.reason, "message": after.message, "seconds": seconds}
+            checkpoint_step = committed if after.reason != Reason.CHECKPOINTS_LOST else None
+            yield alert(kind=AlertKind.FAILED, step=step, checkpoint_step=checkpoint_step, **fields)
 
 
-def left_standing(job: Job, now: datetime) -> Iterator[Alert]:
+def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
     """The ends of what a job that is deleted has told."""
     status, policy = job.status, job.spec.run_policy
-    kinds = [kind for kind in CONDITIONS if kind not in TOLD_ONCE and held(status, kind)]
-    if waits(status):
+    kinds = [kind for kind in CONDITIONS if kind not in ONE_SHOT_KINDS and held(status, kind)]
+    if is_waiting(status):
         kinds.append(AlertKind.WAITING)
-    if restarts(status):
+    if is_restarting(status):
         kinds.append(AlertKind.RESTARTING)
     # Whom its time to live deletes, maybe nobody has looked at yet.
     if status.state is State.FAILED and policy.ttl_seconds_after_finished is None:
         kinds.append(AlertKind.FAILED)
     for kind in kinds:
-        yield _about(job, now)(kind=kind, over=True, quiet=True, message="")
+        yield _make_alert_factory(job, now)(kind=kind, resolved=True, quiet=True, message="")
 
 
-def _about(job: Job, now: datetime) -> Callable[..., Alert]:
+def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:
     status = job.status
     return partial(
         Alert,
@@ -169,32 +175,38 @@ def _about(job: Job, now: datetime) -> Callable[..., Alert]:
     )
 
 
-def _unbroken(ledger: Sequence[LedgerEntry]) -> list[LedgerEntry]:
+def _find_consecutive_failures(history: Sequence[FailureRecord]) -> list[FailureRecord]:
     """The failures of which no attempt has recovered in between, the newest last."""
-    found: list[LedgerEntry] = []
-    for entry in reversed(ledger):
-        if found and (entry.recovered or entry.attempt != found[0].attempt - 1):
+    failures: list[FailureRecord] = []
+    for entry in reversed(history):
+        if failures and (entry.recovered or entry.attempt != failures[0].attempt - 1):
             break
-        found.insert(0, entry)
-    return found
+        failures.insert(0, entry)
+    return failures
 
 
-def _stood_seconds(failures: Sequence[LedgerEntry], newest_seconds: int, now: datetime) -> int:
+def _compute_downtime_seconds(failures: Sequence[FailureRecord], newest_seconds: int, now: datetime) -> int:
     first = failures[0].failed_at if len(failures) > 1 else None
     return newest_seconds if first is None else int(seconds_since(first, now))
 
 
-def _told_of(failure: Failure) -> dict[str, Any]:
-    return {"reason": failure.reason, **_placed(failure)}
+def _get_failure_fields(failure: Failure) -> dict[str, Any]:
+    return {"reason": failure.reason, **_get_detail_fields(failure)}
 
 
-def _placed(one: Failure | Condition) -> dict[str, Any]:
-    return {"message": one.message, "slot": one.slot, "rank": one.rank, "node": one.node, "evidence": one.evidence}
+def _get_detail_fields(source: Failure | Condition) -> dict[str, Any]:
+    return {
+        "message": source.message,
+        "slot": source.slot,
+        "rank": source.rank,
+        "node": source.node,
+        "evidence": source.diagnostics_uri,
+    }
 
 
-def _same_recovery(failure: Failure, before: JobStatus) -> bool:
-    known = before.last_failure
-    return known is not None and (known.at, known.recovered_seconds) == (failure.at, failure.recovered_seconds)
+def _is_same_recovery(failure: Failure, before: JobStatus) -> bool:
+    previous = before.last_failure
+    return previous is not None and (previous.at, previous.recovered_seconds) == (failure.at, failure.recovered_seconds)
 
 
 def _has_new_finding(before: Condition, after: Condition) -> bool:

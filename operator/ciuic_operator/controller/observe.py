@@ -146,7 +146,9 @@ class Observe:
 
     def _nodes_of(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
         """Where its pods are, and which they keep off for as long as these are about to go."""
-        names = {pod.node for pod in pods if pod.node is not None} | {one.node for one in status.avoided if one.going}
+        names = {pod.node for pod in pods if pod.node is not None} | {
+            one.node for one in status.excluded_nodes if one.terminating
+        }
         return {name: record.node for name in names for record in self._nodes.by("name", name)}
 
     def _fleet(self, namespace: str) -> Fleet:

@@ -219,5 +219,5 @@ def _watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem |
         return block, (Reason.INVALID_SPEC, problem)
     if label == "false" and block:
         problem = f'label {names.LABEL_WATCHDOG} is "false" beside a spec.watchdog block; remove one of the two'
-        return False, (Reason.WATCHDOG_CONTRADICTION, problem)
+        return False, (Reason.INVALID_SPEC, problem)
     return label == "true", None

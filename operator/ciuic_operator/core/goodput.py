@@ -8,7 +8,7 @@ counted once. ETTR is that clock's time by the wall's.
 
 from datetime import UTC, datetime
 
-from ciuic_api.status.goodput import Account, Mark
+from ciuic_api.status.goodput import Goodput, ProgressMark
 
 HOUR = 3_600_000
 CELL = 600_000
@@ -33,64 +33,73 @@ def milliseconds_since(text: str, now: datetime) -> int:
     return max(0, round((now - parse_moment(text)).total_seconds() * 1000))
 
 
-def opened(now: datetime, step: int) -> Account:
+def opened(now: datetime, step: int) -> Goodput:
     """Of a job whose ranks are let go for the first time, at `step`."""
-    return Account(since=moment(now), marks=(Mark(step=step, at=0, kept=0),))
+    return Goodput(
+        since=moment(now), marks=(ProgressMark(step=step, elapsed_milliseconds=0, productive_milliseconds=0),)
+    )
 
 
-def clock(account: Account, now: datetime) -> int:
+def clock(account: Goodput, now: datetime) -> int:
     """Milliseconds of the account at `now`: suspensions do not count."""
     end = parse_moment(account.suspended_since) if account.suspended_since is not None else now
-    return max(milliseconds_since(account.since, end) - account.suspended, account.marks[-1].at)
+    return max(
+        milliseconds_since(account.since, end) - account.suspended_milliseconds, account.marks[-1].elapsed_milliseconds
+    )
 
 
-def suspended(account: Account, now: datetime) -> Account:
+def suspended(account: Goodput, now: datetime) -> Goodput:
     if account.suspended_since is not None:
         return account
     return account.model_copy(update={"suspended_since": moment(now)})
 
 
-def resumed(account: Account, now: datetime) -> Account:
+def resumed(account: Goodput, now: datetime) -> Goodput:
     if account.suspended_since is None:
         return account
     over = milliseconds_since(account.suspended_since, now)
-    return account.model_copy(update={"suspended_since": None, "suspended": account.suspended + over})
+    return account.model_copy(
+        update={"suspended_since": None, "suspended_milliseconds": account.suspended_milliseconds + over}
+    )
 
 
-def stepped(account: Account, attempt: int, step: int, at: datetime) -> Account:
+def stepped(account: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
     """`step` of `attempt` is completed. The same account when it is not a new one."""
     last = account.marks[-1]
     if step <= last.step:
         return account
     now = clock(account, at)
-    kept = last.kept + (now - last.at if attempt == account.attempt else 0)
-    marks = _thinned((*account.marks, Mark(step=step, at=now, kept=kept)))
+    kept = last.productive_milliseconds + (now - last.elapsed_milliseconds if attempt == account.attempt else 0)
+    marks = _thinned((*account.marks, ProgressMark(step=step, elapsed_milliseconds=now, productive_milliseconds=kept)))
     return account.model_copy(update={"attempt": attempt, "marks": marks})
 
 
-def rolled_back(account: Account, step: int) -> Account:
+def rolled_back(account: Goodput, step: int) -> Goodput:
     """The ranks start again after `step`: what was kept beyond it is lost."""
     kept = _kept_at_step(account.marks, step)
     marks = tuple(
-        mark.model_copy(update={"step": min(mark.step, step), "kept": min(mark.kept, kept)}) for mark in account.marks
+        mark.model_copy(
+            update={"step": min(mark.step, step), "productive_milliseconds": min(mark.productive_milliseconds, kept)}
+        )
+        for mark in account.marks
     )
     return account.model_copy(update={"attempt": 0, "marks": marks})
 
 
-def lost_steps(account: Account, step: int) -> int:
+def lost_steps(account: Goodput, step: int) -> int:
     """Steps that are done again when the ranks start after `step`."""
     return max(0, account.marks[-1].step - step)
 
 
-def ettr(account: Account, at: int) -> str | None:
+def ettr(account: Goodput, at: int) -> str | None:
     """The share of all time until `at` of the account's clock, as `0.973`; None before there was any."""
-    return _share(account.marks[-1].kept, at)
+    return _share(account.marks[-1].productive_milliseconds, at)
 
 
-def ettr_last_hour(account: Account, at: int) -> str | None:
+def ettr_last_hour(account: Goodput, at: int) -> str | None:
     """The same of the last hour before `at`, or of as much as there was."""
     begin = max(0, at - HOUR)
-    return _share(account.marks[-1].kept - _kept_at_moment(account.marks, begin), at - begin)
+    return _share(account.marks[-1].productive_milliseconds - _kept_at_moment(account.marks, begin), at - begin)
 
 
 def _share(kept: int, of: int) -> str | None:
@@ -98,23 +107,23 @@ def _share(kept: int, of: int) -> str | None:
     return f"{1000 * kept // of / 1000:.3f}" if of > 0 else None
 
 
-def _thinned(marks: tuple[Mark, ...]) -> tuple[Mark, ...]:
+def _thinned(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ...]:
     oldest, newest = marks[:OLDEST_KEPT], marks[OLDEST_KEPT:][-NEWEST_KEPT:]
-    too_old = marks[-1].at // CELL - CELLS_KEPT
-    cells: dict[int, tuple[Mark, ...]] = {}
+    too_old = marks[-1].elapsed_milliseconds // CELL - CELLS_KEPT
+    cells: dict[int, tuple[ProgressMark, ...]] = {}
     for mark in marks[OLDEST_KEPT:-NEWEST_KEPT]:
-        cell = mark.at // CELL
+        cell = mark.elapsed_milliseconds // CELL
         if cell > too_old:
             cells[cell] = (*cells.get(cell, ())[:1], mark)
     return (*oldest, *(mark for ends in cells.values() for mark in ends), *newest)
 
 
-def _kept_at_step(marks: tuple[Mark, ...], step: int) -> int:
-    return _between([(mark.step, mark.kept) for mark in marks], step)
+def _kept_at_step(marks: tuple[ProgressMark, ...], step: int) -> int:
+    return _between([(mark.step, mark.productive_milliseconds) for mark in marks], step)
 
 
-def _kept_at_moment(marks: tuple[Mark, ...], at: int) -> int:
-    return _between([(mark.at, mark.kept) for mark in marks], at)
+def _kept_at_moment(marks: tuple[ProgressMark, ...], at: int) -> int:
+    return _between([(mark.elapsed_milliseconds, mark.productive_milliseconds) for mark in marks], at)
 
 
 def _between(points: list[tuple[int, int]], x: int) -> int:

@@ -28,7 +28,7 @@ RECONNECT_SECONDS = 15.0
 
 def reached(status: JobStatus) -> int:
     """The newest step of the lineage that was completed: less than the highest there ever was, after a rollback."""
-    return status.account.marks[-1].step if status.account is not None else status.highest_step
+    return status.goodput.marks[-1].step if status.goodput is not None else status.highest_step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,13 +59,13 @@ class Job:
     @property
     def keeps_off(self) -> tuple[str, ...]:
         """Nodes that no new pod may use, whoever said so: a person first, then the failures there."""
-        failed = [one.node for one in self.status.avoided if one.required]
+        failed = [one.node for one in self.status.excluded_nodes if one.required]
         return tuple(dict.fromkeys((*self.avoid_nodes, *failed)))
 
     @property
     def uses_last(self) -> tuple[str, ...]:
         """Nodes that new pods use when there is no other."""
-        return tuple(one.node for one in self.status.avoided if not one.required)
+        return tuple(one.node for one in self.status.excluded_nodes if not one.required)
 
     @property
     def has_store(self) -> bool:
@@ -273,7 +273,9 @@ class World:
         """The newest reports that tell of the released attempt."""
         status = self.job.status
         return (
-            [report for report in self.reports.values() if report.attempt == status.attempt] if status.released else []
+            [report for report in self.reports.values() if report.attempt == status.attempt]
+            if status.ranks_started
+            else []
         )
 
     @cached_property
@@ -285,18 +287,20 @@ class World:
     def reached(self) -> int:
         """As the status says it, or further by what has been heard since."""
         status = self.job.status
-        return max(reached(status), self.completed or 0) if status.account is not None else status.highest_step
+        return max(reached(status), self.completed or 0) if status.goodput is not None else status.highest_step
 
     def limit_seconds(self, phase: Phase) -> float:
         """How long a rank may stand still in it."""
         job = self.job
-        return limit_seconds(phase, job.status.paces, job.watching.timeouts, scripted=job.spec.training is None)
+        return limit_seconds(
+            phase, job.status.phase_durations, job.watching.timeouts, scripted=job.spec.training is None
+        )
 
     @cached_property
     def quiet_seconds(self) -> float:
         """Since when no rank has moved, or printed where it does not tell that it moves: one often prints for all."""
         ranks = (rank for report in self.running for rank in report.ranks if rank.exit_code is None)
-        return min((max(rank.unmoved_seconds, rank.silent_seconds) for rank in ranks), default=0.0)
+        return min((max(rank.stalled_seconds, rank.no_output_seconds) for rank in ranks), default=0.0)
 
     @cached_property
     def speaking(self) -> Mapping[int, Report]:
@@ -312,7 +316,7 @@ class World:
         """The same instant with another status. What was looked up of pods and agents is taken along, not looked up again."""
         other = replace(self, job=replace(self.job, status=status))
         before = self.job.status
-        is_same = (status.attempt, status.released) == (before.attempt, before.released)
+        is_same = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
         same = (*LOOKED_UP, *OF_THE_ATTEMPT) if is_same else LOOKED_UP
         other.__dict__.update({name: self.__dict__[name] for name in same if name in self.__dict__})
         return other

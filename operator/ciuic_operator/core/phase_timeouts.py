@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Timeouts
-from ciuic_api.status.job import Pace
+from ciuic_api.status.job import PhaseDuration
 from ciuic_api.wire.messages import Report
 from ciuic_api.wire.phases import Phase
 
@@ -38,7 +38,7 @@ DEFAULTS: Mapping[Phase, float] = {
 }
 
 
-def limit_seconds(phase: Phase, paces: Iterable[Pace], given: Timeouts, *, scripted: bool) -> float:
+def limit_seconds(phase: Phase, paces: Iterable[PhaseDuration], given: Timeouts, *, scripted: bool) -> float:
     chosen = given.of(phase)
     if chosen is not None:
         return float(chosen)
@@ -49,7 +49,7 @@ def limit_seconds(phase: Phase, paces: Iterable[Pace], given: Timeouts, *, scrip
     return DEFAULTS.get(phase, max(DEFAULTS.values()))
 
 
-def learned(known: tuple[Pace, ...], reports: Iterable[Report]) -> tuple[Pace, ...]:
+def learned(known: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:
     """The slowest slot counts, and the slowest that was ever seen: a limit only grows while the job stays the same."""
     counts: dict[Phase, int] = {}
     slowest: dict[Phase, float] = {}
@@ -62,7 +62,7 @@ def learned(known: tuple[Pace, ...], reports: Iterable[Report]) -> tuple[Pace, .
         now = round(slowest[phase] * 1000)
         if count >= SAMPLES and now > GROWTH * paces.get(phase, -1.0):
             paces[phase] = now
-    return tuple(Pace(phase=phase, p99_milliseconds=paces[phase]) for phase in sorted(paces))
+    return tuple(PhaseDuration(phase=phase, p99_milliseconds=paces[phase]) for phase in sorted(paces))
 
 
 def pace_key(spec: JobSpec) -> str:

@@ -10,7 +10,7 @@ from ciuic_api.status.job import MESSAGE_MAX, JobStatus, State
 from .model import Action, EmitEvent, Plan, World
 from .status import changed, held, in_state, timestamp, with_condition, without
 
-PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.CHOOSING_RESTORE})
+PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.SELECTING_CHECKPOINT})
 """Ordinary waits of a second or two: in the status, but not worth an event each."""
 
 
@@ -33,8 +33,8 @@ def say(
 ) -> Plan:
     """A plan whose status says state, reason and message; a change of reason becomes an event."""
     before = world.job.status
-    if status.started_at is None:
-        status = changed(status, started_at=timestamp(world.now))
+    if status.start_time is None:
+        status = changed(status, start_time=timestamp(world.now))
     status = in_state(status, state, reason, message, world.now, world.job.generation)
     if before.reason != str(reason) and reason not in PASSING:
         actions = (*actions, EmitEvent(reason=reason, message=message, warning=warning))
@@ -52,7 +52,7 @@ def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after:
     """Build a plan that leaves the job's state, reason and message as they are."""
     status = world.job.status
     return Plan(
-        reason=Reason.named(status.reason),
+        reason=Reason.parse(status.reason),
         message=status.message,
         status=status,
         actions=actions,
@@ -77,7 +77,7 @@ def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) 
     if not notice.message:
         if current is None:
             return plan
-        return replace(plan, status=with_condition(status, kind, False, "Over", "", world.now))
+        return replace(plan, status=with_condition(status, kind, False, "Resolved", "", world.now))
     if current is not None:
         if (current.message, current.findings) == (notice.message[:MESSAGE_MAX], notice.findings):
             return plan
@@ -85,26 +85,28 @@ def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) 
     pod = world.current.get(notice.slot) if notice.slot is not None else None
     place = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
     status = with_condition(status, kind, True, kind, notice.message, world.now, findings=notice.findings, **place)
-    event = EmitEvent(reason=Reason.named(kind), message=notice.message, warning=True)
+    event = EmitEvent(reason=Reason.parse(kind), message=notice.message, warning=True)
     return replace(plan, status=status, actions=(*plan.actions, event))
 
 
 def settled(world: World, status: JobStatus) -> JobStatus:
     """Of ranks that move, or are gone: what was asked because they stood still is asked no more."""
-    status = changed(status, evidence_since=None, pause=None)
-    return with_condition(status, ConditionKind.STALLED, False, "Moving", "", world.now)
+    status = changed(status, diagnostics_request_time=None, backoff=None)
+    return with_condition(status, ConditionKind.STALLED, False, "Progressing", "", world.now)
 
 
 def fail(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
     """The end: nothing is restarted any more."""
-    status = changed(settled(world, status), finished_at=timestamp(world.now))
+    status = changed(settled(world, status), completion_time=timestamp(world.now))
     return say(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
     """The number is persisted before anybody hears of it. An attempt that never ran is nobody's parent."""
-    parent = status.attempt if status.released else status.parent
-    return changed(settled(world, status), attempt=status.attempt + 1, released=False, parent=parent, restored=None)
+    parent = status.attempt if status.ranks_started else status.parent
+    return changed(
+        settled(world, status), attempt=status.attempt + 1, ranks_started=False, parent=parent, restored=None
+    )
 
 
 def waits(world: World, reason: Reason, message: str) -> Plan:

@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LINEAGE_KEPT, SKIPS_KEPT, Condition, JobStatus, LineageLink, State
+from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, Condition, JobStatus, LineageLink, State
 
 
 def timestamp(moment: datetime) -> str:
@@ -121,14 +121,14 @@ def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
     """S3 has a record of each attempt up to the one that committed last. Those since then stand here alone: where there are too
     many, the second takes the place of the oldest, which has nothing in S3."""
     links, committed = [*status.lineage, link], status.last_committed
-    while len(links) > LINEAGE_KEPT:
+    while len(links) > MAX_LINEAGE_LINKS:
         gone = links.pop(0)
         if committed is None or gone.attempt > committed.attempt:
             links[0] = links[0].model_copy(
                 update={
                     "parent": gone.parent,
                     "restored": gone.restored,
-                    "skips": (*gone.skips, *links[0].skips)[-SKIPS_KEPT:],
+                    "skips": (*gone.skips, *links[0].skips)[-MAX_SKIPS:],
                 }
             )
     return changed(status, lineage=tuple(links))
@@ -137,5 +137,5 @@ def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
 def has_made_progress(status: JobStatus) -> bool:
     """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
     # A new job inherits the last checkpoint of its run before any of its own ranks have started.
-    has_checkpoint = status.last_committed is not None and (status.released or bool(status.ledger))
-    return status.highest_step > 0 or has_checkpoint or status.proven
+    has_checkpoint = status.last_committed is not None and (status.ranks_started or bool(status.failure_history))
+    return status.highest_step > 0 or has_checkpoint or status.min_uptime_reached

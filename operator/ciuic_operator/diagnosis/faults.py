@@ -20,13 +20,13 @@ DISRUPTIONS = frozenset(
         Reason.POD_EVICTED,
         Reason.NODE_LOST,
         Reason.POD_LOST,
-        Reason.PODS_APART,
-        Reason.RESTART_ASKED,
+        Reason.NETWORK_PARTITION,
+        Reason.RESTART_REQUESTED,
     }
 )
 """Not the job's doing: restarts that they cause are free."""
 
-JUDGED = frozenset({Reason.HANG, Reason.PODS_APART, Reason.LOG_RULE})
+JUDGED = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
 """Said of ranks that live."""
 
 IMAGE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
@@ -112,13 +112,13 @@ def faults(world: World) -> list[Fault]:
 def _just_ended(world: World, slot: int) -> Pod | None:
     """What is left of a pod with an earlier failure, for its log, says nothing of the one that came after it."""
     newest = world.newest.get(slot)
-    known = {entry.incarnation for entry in world.job.status.ledger}
+    known = {entry.incarnation for entry in world.job.status.failure_history}
     return newest if newest is not None and newest.incarnation not in known else None
 
 
 def is_ending(world: World, pod: Pod) -> bool:
     """Its agent was asked to end. A node that shuts down asks for that, and says nothing of it to the API server before."""
-    return pod.uid in world.agents and world.agents[pod.uid].report.ending
+    return pod.uid in world.agents and world.agents[pod.uid].report.terminating
 
 
 def _restart_waits(world: World, slot: int) -> bool:
@@ -229,7 +229,7 @@ def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int)
         return []
     if report.restore_failed is not None:
         checkpoint = report.restore_failed.checkpoint
-        message = f"checkpoint {checkpoint} could not be restored ({where}): {report.restore_failed.why}"
+        message = f"checkpoint {checkpoint} could not be restored ({where}): {report.restore_failed.message}"
         return [
             Fault(
                 reason=Reason.RESTORE_FAILED,

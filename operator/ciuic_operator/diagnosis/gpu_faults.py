@@ -45,7 +45,7 @@ def broken(report: Report) -> str:
 
 def silent(report: Report) -> str:
     """Of a driver that does not answer. It may only be busy, as while GPUs are made ready: ranks that move need no answer."""
-    is_silent = any(fault.silent for fault in report.gpu_faults)
+    is_silent = any(fault.unresponsive for fault in report.gpu_faults)
     return f"NVIDIA's driver does not answer; {Remedy.REBOOT} if that lasts" if is_silent else ""
 
 

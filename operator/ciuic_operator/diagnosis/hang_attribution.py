@@ -126,10 +126,10 @@ def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
     """The first call that is not over and that somebody has not made, or not alike; or that is over for nobody."""
     calls = [(stack, call) for stack in stacks for call in stack.collectives if call.group == group]
     newest = {stack.rank: (stack, call.number) for stack, call in calls}
-    first_open = {stack.rank: (stack, call) for stack, call in reversed(calls) if not call.over}
+    first_open = {stack.rank: (stack, call) for stack, call in reversed(calls) if not call.completed}
     if len(first_open) == len(newest) and len({call.number for _, call in first_open.values()}) > 1:
         return _left_behind([*first_open.values()])
-    for number in sorted({call.number for _, call in calls if not call.over}):
+    for number in sorted({call.number for _, call in calls if not call.completed}):
         made: dict[str, list[Stack]] = {}
         for stack, call in calls:
             if call.number == number:
@@ -137,9 +137,9 @@ def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
         missing = [stack for stack, last in newest.values() if last < number]
         all_made_it = [len(alike) for alike in made.values()] == [len(newest)]
         # What holds up such a call, all that come after it wait for: some ranks have made more of them.
-        holds_up = all_made_it and not any(call.over for _, call in calls if call.number >= number)
+        holds_up = all_made_it and not any(call.completed for _, call in calls if call.number >= number)
         if holds_up or missing or len(made) > 1:
-            waiting = [stack.rank for stack, call in calls if call.number == number and not call.over]
+            waiting = [stack.rank for stack, call in calls if call.number == number and not call.completed]
             return _Meeting(number, dict(sorted(made.items(), key=lambda item: -len(item[1]))), missing, waiting)
     return None
 
@@ -198,7 +198,7 @@ def _is_stopped(stack: Stack) -> bool:
 
 def _waits_on_device(stack: Stack) -> bool:
     """It has made a call that is not over, and goes on until it wants a result: its frames say nothing of it."""
-    return any(not call.over and not call.group.startswith(ON_HOST) for call in stack.collectives)
+    return any(not call.completed and not call.group.startswith(ON_HOST) for call in stack.collectives)
 
 
 def waits_for_others(stack: Stack) -> bool:

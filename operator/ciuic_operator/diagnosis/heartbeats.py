@@ -115,14 +115,14 @@ def cut(world: World, since_seconds: float, limit_seconds: float) -> Cut | None:
 def apart(world: World, least_seconds: float, most_seconds: float = math.inf) -> Cut | None:
     """Who has not reached whom for so long."""
     fresh = {slot: agent.report for slot, agent in world.heard.items() if agent.fresh}
-    if not any(seen.silent_seconds >= least_seconds for report in fresh.values() for seen in report.neighbours):
+    if not any(seen.unreachable_seconds >= least_seconds for report in fresh.values() for seen in report.peers):
         return None
     slots = {pod.incarnation: slot for slot, pod in world.current.items()}
     ways: dict[int, dict[int, bool]] = {slot: {} for slot in fresh}
     for slot, report in fresh.items():
-        for seen in report.neighbours:
+        for seen in report.peers:
             if (other := slots.get(seen.incarnation)) in ways:
-                silent = ways[slot].get(other, False) or least_seconds <= seen.silent_seconds <= most_seconds
+                silent = ways[slot].get(other, False) or least_seconds <= seen.unreachable_seconds <= most_seconds
                 ways[slot][other] = ways[other][slot] = silent
     cuts = [(slot, other) for slot, others in ways.items() for other, silent in others.items() if silent]
     if not cuts:
@@ -169,5 +169,5 @@ def _silence(neighbour: Agent, pod: Pod, most: float) -> float:
     itself, nor where it has not reached the pod for longer than `most`: the way between them is closed."""
     if not _is_steady(neighbour):
         return 0.0
-    seen = (one for one in neighbour.report.neighbours if one.incarnation == pod.incarnation)
-    return next((one.silent_seconds for one in seen if one.silent_seconds <= most), 0.0)
+    seen = (one for one in neighbour.report.peers if one.incarnation == pod.incarnation)
+    return next((one.unreachable_seconds for one in seen if one.unreachable_seconds <= most), 0.0)

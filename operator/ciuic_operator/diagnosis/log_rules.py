@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.spec.log_rules import SHIPPED, LogAction, LogRule
 from ciuic_api.spec.watchdog import WatchdogMode
-from ciuic_api.wire.messages import AgentState, FailureKind, LogSeen, Report
+from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
 
 SETTLED_SECONDS = 20.0
@@ -52,7 +52,9 @@ def acts(job: Job, finding: Finding) -> bool:
 def said(world: World) -> Iterator[Finding]:
     """Lines that are faults: of each rule the one that the job's condition names, or else the oldest."""
     reports = _reports(world, AgentState.RUNNING, AgentState.EXITED)
-    reported = next((one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE), ())
+    reported = next(
+        (one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE_TRIGGERED), ()
+    )
     for rule in followed(world.job) if reports else ():
         if rule.waits:
             continue
@@ -103,7 +105,7 @@ def unsaid(world: World) -> Iterator[Finding]:
             yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=newest)
 
 
-def _is_of(rule: LogRule, seen: LogSeen) -> bool:
+def _is_of(rule: LogRule, seen: LogObservation) -> bool:
     """As it is now: its agent may not have heard of a change yet. One of an older version does not say what it looks for."""
     return seen.name == rule.name and seen.pattern in ("", rule.pattern)
 
@@ -111,7 +113,7 @@ def _is_of(rule: LogRule, seen: LogSeen) -> bool:
 def _reports(world: World, *states: AgentState) -> dict[int, Report]:
     """By slot, of ranks of this attempt."""
     status = world.job.status
-    if not status.released:
+    if not status.ranks_started:
         return {}
     return {
         slot: report
@@ -120,12 +122,12 @@ def _reports(world: World, *states: AgentState) -> dict[int, Report]:
     }
 
 
-def _stands_still(world: World, report: Report, seen: LogSeen) -> bool:
+def _stands_still(world: World, report: Report, seen: LogObservation) -> bool:
     """Of the rank that printed the line, and since then: who went on after it stands still for another reason. One that does not
     tell whether it moves may print seldom, or only this: it stands still when the whole job fell silent with the line."""
     rank = next((one for one in report.ranks if one.rank == seen.rank and one.exit_code is None), None)
     if rank is None or seen.first_seconds_ago < SETTLED_SECONDS:
         return False
     line_seconds_ago = seen.seen_seconds_ago or 0.0
-    still = (rank.unmoved_seconds, world.quiet_seconds)
+    still = (rank.stalled_seconds, world.quiet_seconds)
     return any(seconds >= SETTLED_SECONDS and line_seconds_ago - seconds <= WITH_LINE_SECONDS for seconds in still)

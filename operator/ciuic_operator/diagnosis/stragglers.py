@@ -24,7 +24,7 @@ BUSY = 1.2
 
 def judged(known: SlowRank | None, reports: Sequence[Report], now: datetime) -> SlowRank | None:
     """`reports` of ranks that train. The one that is known stays it until it is nearly as quick as its peers."""
-    work = {rank.rank: rank.work_seconds for report in reports for rank in report.ranks if rank.work_seconds}
+    work = {rank.rank: rank.compute_seconds for report in reports for rank in report.ranks if rank.compute_seconds}
     if len(work) < 2 or (known is not None and known.rank not in work):
         return known  # of an agent that is not heard nothing is known
     slowest = max(work, key=lambda rank: (work[rank], -rank))
@@ -37,13 +37,13 @@ def judged(known: SlowRank | None, reports: Sequence[Report], now: datetime) -> 
     if times < STILL_SLOW:
         return None
     percent = round(100 * times)
-    if known.lasts:
+    if known.sustained:
         much = abs(percent - known.percent) >= CHANGED * known.percent
         return known.model_copy(update={"percent": percent}) if much else known
     if seconds_since(known.since, now) < PERSISTS_SECONDS:
         return known
     load = next(report.load for report in reports if any(rank.rank == slowest for rank in report.ranks))
-    return known.model_copy(update={"lasts": True, "percent": percent, "load_percent": round(100 * load)})
+    return known.model_copy(update={"sustained": True, "percent": percent, "load_percent": round(100 * load)})
 
 
 def _times(work: Mapping[int, float], of: int) -> float:
@@ -53,7 +53,7 @@ def _times(work: Mapping[int, float], of: int) -> float:
 
 def told(slow: SlowRank | None) -> str:
     """What it does to the job, once it has lasted: a sentence that goes on from its name."""
-    if slow is None or not slow.lasts:
+    if slow is None or not slow.sustained:
         return ""
     load = slow.load_percent / 100
     busy = f"; its node has {load:.1f} runnable processes for each CPU" if load >= BUSY else ""

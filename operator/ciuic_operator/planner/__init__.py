@@ -100,7 +100,7 @@ def determine_phase(job: Job) -> JobPhase:
         return JobPhase.SUSPENDED
     if job.status.state in (State.SUSPENDING, State.SUSPENDED):
         return JobPhase.RESUMING
-    return JobPhase.ACTIVE if job.status.released else JobPhase.PREPARING
+    return JobPhase.ACTIVE if job.status.ranks_started else JobPhase.PREPARING
 
 
 def plan(world: World) -> Plan:

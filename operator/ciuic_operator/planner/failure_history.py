@@ -3,33 +3,37 @@
 from collections.abc import Sequence
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LEDGER_KEPT, JobStatus, LedgerEntry
+from ciuic_api.status.job import RECENT_FAILURES, FailureRecord, JobStatus
 from ciuic_api.wire.messages import Tier
 
 ROLLBACKS_ALLOWED = 2
 
 
-def prune_history(history: Sequence[LedgerEntry]) -> tuple[LedgerEntry, ...]:
+def prune_history(history: Sequence[FailureRecord]) -> tuple[FailureRecord, ...]:
     """Keep the newest entries of each class, so that frequent preemptions cannot push out what a limit counts."""
     indexes = range(len(history))
-    keep = set(indexes[-LEDGER_KEPT:])
-    keep.update([i for i in indexes if history[i].counted][-LEDGER_KEPT:])
+    keep = set(indexes[-RECENT_FAILURES:])
+    keep.update([i for i in indexes if history[i].counts_toward_limit][-RECENT_FAILURES:])
     keep.update([i for i in indexes if history[i].reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:])
     keep.update(_find_last_setback(history))
     return tuple(history[i] for i in sorted(keep))
 
 
-def list_crash_loop_candidates(status: JobStatus) -> list[LedgerEntry]:
+def list_crash_loop_candidates(status: JobStatus) -> list[FailureRecord]:
     """Return the counted failures since the last resume or setback, oldest first.
 
     The user may have fixed the cause during a suspension. After a setback the job has to repeat steps before it can show
     progress.
     """
-    start = max(_find_last_setback(status.ledger), default=0)
-    return [entry for entry in status.ledger[start:] if entry.counted and entry.at >= (status.started_at or "")]
+    start = max(_find_last_setback(status.failure_history), default=0)
+    return [
+        entry
+        for entry in status.failure_history[start:]
+        if entry.counts_toward_limit and entry.at >= (status.start_time or "")
+    ]
 
 
-def _find_last_setback(history: Sequence[LedgerEntry]) -> tuple[int, ...]:
+def _find_last_setback(history: Sequence[FailureRecord]) -> tuple[int, ...]:
     """Find the last disruption that restored an older step than the recovery before it, as the loss of a node can.
 
     Returns the indexes of both entries, or an empty tuple.
@@ -40,7 +44,7 @@ def _find_last_setback(history: Sequence[LedgerEntry]) -> tuple[int, ...]:
         if entry.restored is None and entry.tier != Tier.NONE:
             continue  # The ranks were not started again after this failure.
         step = entry.restored.step if entry.restored is not None else 0
-        if not entry.counted and step < previous_step:
+        if not entry.counts_toward_limit and step < previous_step:
             setback = (previous_index, index)
         previous_index, previous_step = index, step
     return setback

@@ -65,7 +65,9 @@ class _JobSeries(Collector):
             (
                 "slow_rank_ratio",
                 "What a slow rank's own work takes, of what that of its peers takes; absent while none is slow.",
-                lambda status: status.slow_rank.percent / 100 if status.slow_rank and status.slow_rank.lasts else None,
+                lambda status: (
+                    status.slow_rank.percent / 100 if status.slow_rank and status.slow_rank.sustained else None
+                ),
             ),
         )
         for name, meaning, value in values:
@@ -89,7 +91,7 @@ class _JobSeries(Collector):
             labels=(*JOB, "stage"),
         )
         for job in jobs:
-            stages = job.status.ledger[-1].stages if job.status.ledger else None
+            stages = job.status.failure_history[-1].stages if job.status.failure_history else None
             for stage in STAGES:
                 if (milliseconds := getattr(stages, stage, None)) is not None:
                     recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
@@ -112,7 +114,7 @@ class _JobSeries(Collector):
             rollbacks.add_metric([job.namespace, job.name], job.status.rollbacks)
             lost.add_metric([job.namespace, job.name], job.status.lost_steps)
             counts = job.status.restarts
-            mistaken.add_metric([job.namespace, job.name], counts.mistaken)
+            mistaken.add_metric([job.namespace, job.name], counts.false_positive)
             for kind in CLASSES:
                 restarts.add_metric([job.namespace, job.name, kind], getattr(counts, kind))
         yield from (lost, restarts, rollbacks, mistaken)
@@ -208,10 +210,10 @@ class Metrics:
         self._recovery(before, after)
 
     def _recovery(self, before: JobStatus, after: JobStatus) -> None:
-        newest = after.ledger[-1] if after.ledger else None
+        newest = after.failure_history[-1] if after.failure_history else None
         if newest is None or newest.stages is None or not newest.recovered:
             return
-        if any(known.attempt == newest.attempt and known.recovered for known in before.ledger):
+        if any(known.attempt == newest.attempt and known.recovered for known in before.failure_history):
             return
         seconds = {name: (getattr(newest.stages, name) or 0) / 1000 for name in STAGES}
         for stage, time in {**seconds, ALL_STAGES: sum(seconds.values())}.items():

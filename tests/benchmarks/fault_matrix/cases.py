@@ -263,7 +263,7 @@ CASES = (
         by_chaos(Chaos.NAN, slot=None),
         two_ranks_afresh,
     ),
-    Case("disk", "/dev/shm of a pod is full", by_chaos(Chaos.DISK), two_ranks, told=ConditionKind.RESOURCES_SHORT),
+    Case("disk", "/dev/shm of a pod is full", by_chaos(Chaos.DISK), two_ranks, told=ConditionKind.RESOURCE_PRESSURE),
     Case("spare", "a pod is deleted beside a spare", pod_deleted_beside_a_spare, two_ranks_and_a_spare, replaces=True),
     *(
         Case(what.value, f"a rank: {words}", by_chaos(what), three_ranks, seen_within_seconds=LEAST_SECONDS + 5)

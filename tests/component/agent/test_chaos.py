@@ -86,7 +86,7 @@ async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent
     def stand_still(newest: Report) -> bool:
         """In three reports: a machine that pauses for a second makes them all stand still in one."""
         steps = {tuple(state.step for state in report.ranks) for report in hub.reports[0][-3:]}
-        return len(steps) == 1 and all(state.unmoved_seconds > 1.0 for state in newest.ranks)
+        return len(steps) == 1 and all(state.stalled_seconds > 1.0 for state in newest.ranks)
 
     running = await hub.told(0, "none moves", stand_still)
     found = await evidence(hub, running)

@@ -159,7 +159,7 @@ async def test_what_is_in_memory_is_told_before_it_is_read(hub: Hub, new_agent: 
     await job.steps(3, 3)
     await job.crash()
     await job.quiet(2)
-    held = [report.held for report in hub.reports[0] if report.attempt == 2]
+    held = [report.local_checkpoints for report in hub.reports[0] if report.attempt == 2]
     assert held and all(CheckpointId(3, 1) in one for one in held)
 
 
@@ -234,7 +234,7 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgen
     first.kill()
     await hub.say(7, quiet(2, SPARE, claim=False))
     ready = await hub.told(7, "attempt 2 is quiet", lambda r: r.attempt == 2 and r.preflight is not None)
-    assert ready.run is None and ready.held == ()
+    assert ready.run is None and ready.local_checkpoints == ()
     job.agents = (spare, *job.agents[1:])
     choice = await job.quiet(2)
     await hub.say(7, waits)  # late, from before it had the slot

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Listener, Neighbour, Report
+from ciuic_api.wire.messages import Directive, Listener, Peer, Report
 from ciuic_operator.planner.checkpoints.selection import Verdict, tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
@@ -35,7 +35,7 @@ class Neighbours(Job):
             incarnation = self.agents[other].incarnation
             report = self.hub.newest(incarnation)
             listener = report.listener if report else None
-            neighbours.append(Neighbour(slot=other, incarnation=incarnation, listener=listener))
+            neighbours.append(Peer(slot=other, incarnation=incarnation, listener=listener))
         return {"neighbours": tuple(neighbours), "token": f"token of {attempt}"}
 
     async def here(self) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.messages import Evidence, Report, Stack
+from ciuic_api.wire.messages import Diagnostics, Report, Stack
 from ciuic_cli.commands.diagnostics import printing, slots
 from ciuic_operator.planner.recovery.hang import EVIDENCE_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
@@ -36,11 +36,13 @@ def prefork() -> bool:
     return True
 
 
-async def evidence(hub: Hub, running: Report, number: int = 1) -> Evidence:
-    await hub.say(0, go(running.attempt, running.rendezvous, evidence=number))
-    report = await hub.told(0, "the evidence", lambda r: r.evidence is not None and r.evidence.number == number)
-    assert report.evidence is not None
-    return report.evidence
+async def evidence(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
+    await hub.say(0, go(running.attempt, running.rendezvous, diagnostics_request_id=number))
+    report = await hub.told(
+        0, "the evidence", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
+    )
+    assert report.diagnostics is not None
+    return report.diagnostics
 
 
 def innermost(stack: Stack) -> str:
@@ -235,11 +237,11 @@ async def test_it_is_taken_once_for_each_number(hub: Hub, new_agent: NewAgent, s
     agent = new_agent(command=rank_command("sleep"), store=s3.config("runs/tiny"), environment=s3.environment())
     running = await started(hub, agent)
     await evidence(hub, running)
-    await hub.told(0, "it is in the store", lambda r: r.evidence is not None and r.evidence.place != "")
+    await hub.told(0, "it is in the store", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
     (kept,) = s3.bucket_path.rglob("evidence/**/*.json")
     written = kept.stat().st_mtime_ns
     await evidence(hub, running)
-    assert (await evidence(hub, running, number=2)).number == 2
+    assert (await evidence(hub, running, number=2)).request_id == 2
     assert kept.stat().st_mtime_ns == written
 
 
@@ -253,9 +255,11 @@ async def test_the_end_of_a_rank_is_kept_in_the_store(
     await started(hub, agent)
     trigger.touch()
     await hub.told(0, "the end of the rank", exited)
-    report = await hub.told(0, "the place of the evidence", lambda r: r.evidence is not None and r.evidence.place != "")
-    assert report.evidence is not None
-    assert report.evidence.place == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
+    report = await hub.told(
+        0, "the place of the evidence", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
+    )
+    assert report.diagnostics is not None
+    assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
     kept: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
     (rank,) = kept["ranks"]
     assert rank["exit_code"] == 1
@@ -302,7 +306,7 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
         witness = Witness(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
             witness.keep(attempt, 0, lambda: ())
-        await eventually("the newer is there", lambda: witness.newest is not None and bool(witness.newest.place))
+        await eventually("the newer is there", lambda: witness.newest is not None and bool(witness.newest.uri))
         answers.set()
         await eventually("so is the older", witness.done)
     assert witness.newest is not None and witness.newest.attempt == 2

@@ -49,7 +49,7 @@ async def test_a_driver_that_hangs_is_told_until_it_answers(hub: Hub, new_agent:
     new_agent(accelerator="nvidia", environment=says(driver, "0 0", "1 95"))
     await told(hub, GpuFault(gpu=1, xid=95, recovery=1))
     says(driver, "hangs 0", "1 0")
-    await told(hub, GpuFault(gpu=1, xid=95, recovery=1), GpuFault(gpu=0, silent=True))
+    await told(hub, GpuFault(gpu=1, xid=95, recovery=1), GpuFault(gpu=0, unresponsive=True))
     says(driver, "0 0", "1 0")
     await told(hub, GpuFault(gpu=1, xid=95, recovery=1))
 

@@ -84,11 +84,11 @@ async def test_the_culprit(
         """A rank stops itself a little later than the others begin to wait, and one that waits elsewhere has let them pass."""
         passed = BEFORE + (how == "elsewhere" and backend != "gloo")
         steps = {0: passed, CULPRIT: BEFORE, 2: passed}
-        unmoved = all(state.step == steps[state.rank] and state.unmoved_seconds > 1.0 for state in report.ranks)
+        unmoved = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
         return unmoved and {state.rank: state.phase for state in report.ranks} == phases
 
     running = await hub.told(0, "they stand still", stand_still)
-    assert {state.silent_seconds for state in running.ranks} == {0.0}, "who tells where it is may be silent"
+    assert {state.no_output_seconds for state in running.ranks} == {0.0}, "who tells where it is may be silent"
     found = await evidence(hub, running)
     assert {pace.phase for pace in learned((), [running])} >= {*phases.values()}
     hang = Hang(stacks=found.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks})

@@ -23,7 +23,7 @@ async def test_who_is_not_answered_says_again_only_what_is_new(monkeypatch: pyte
     def heard() -> int:
         return len(hub.reports.get(0, ()))
 
-    client = HubClient(agent_config(hub_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
+    client = HubClient(agent_config(server_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
     speaking = asyncio.create_task(client.run())
     try:
         for known in (1, 2):

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import pytest
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId, on_lineage
-from ciuic_api.wire.messages import Keep
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
 from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
 from ciuic_trainer.agent.checkpoints.upload_context import Orders
@@ -112,8 +112,12 @@ class Pods:
                 committing=lambda: None,
                 deletion_seconds=60.0,
             )
-            agent.order(Orders(attempt=2, slot=slot, lineage=LINEAGE, tiers={slot: self.tier(slot)}, keep=Keep(last=2)))
-            agent.confirm(2, Keep(last=2), time.monotonic())
+            agent.order(
+                Orders(
+                    attempt=2, slot=slot, lineage=LINEAGE, tiers={slot: self.tier(slot)}, keep=RetentionPolicy(last=2)
+                )
+            )
+            agent.confirm(2, RetentionPolicy(last=2), time.monotonic())
             while agent._upload_next() or agent._commit_next() or agent._delete_next():
                 pass
 
@@ -163,7 +167,7 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
 def restorable(run: RunStore, told: Sequence[Attempt]) -> CheckpointId:
     """What a job goes on from that was told of these attempts: a new one has nothing but S3."""
     attempts = merged(run.attempts(), told)
-    return on_lineage(run.checkpoints(), attempts[-1].attempt, attempts)[0]
+    return filter_by_lineage(run.checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
 def test_killed_after_every_call(new_pods: Callable[[str], Pods], s3: Gateway) -> None:

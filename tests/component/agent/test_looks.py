@@ -24,7 +24,7 @@ def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, 
     seen = look(s3, run)
     assert seen.manifests == (old,)
     assert seen.refused == (f"{new}: rank-00001 is missing",)
-    assert seen.contract == "contract"
+    assert seen.compatibility_key == "contract"
 
 
 def test_a_shortened_shard_is_said(s3: Gateway, run: RunStore) -> None:

@@ -3,7 +3,7 @@
 import os
 import signal
 
-from ciuic_api.wire.messages import Listener, Neighbour, Report
+from ciuic_api.wire.messages import Listener, Peer, Report
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import AgentProcess, quiet
@@ -18,13 +18,13 @@ async def meet(hub: Hub, *agents: AgentProcess) -> list[Listener]:
         found.append(report.listener)
     for slot, agent in enumerate(agents):
         other = 1 - slot
-        neighbour = Neighbour(slot=other, incarnation=agents[other].incarnation, listener=found[other])
-        await hub.say(agent.incarnation, quiet(1, slot, neighbours=(neighbour,)))
+        neighbour = Peer(slot=other, incarnation=agents[other].incarnation, listener=found[other])
+        await hub.say(agent.incarnation, quiet(1, slot, peers=(neighbour,)))
     return found
 
 
 def silence(report: Report) -> dict[int, float]:
-    return {seen.incarnation: seen.silent_seconds for seen in report.neighbours}
+    return {seen.incarnation: seen.unreachable_seconds for seen in report.peers}
 
 
 async def test_a_neighbour_that_stops_is_missed_until_it_answers_again(hub: Hub, new_agent: NewAgent) -> None:
@@ -45,7 +45,7 @@ async def test_who_shows_another_certificate_is_not_the_neighbour(hub: Hub, new_
     theirs = (await meet(hub, first, second))[1]
     await hub.told(0, "the neighbour answers", lambda r: silence(r) == {1: 0.0})
     other = Listener(address=theirs.address, certificate="00" * 32)
-    await hub.say(0, quiet(1, neighbours=(Neighbour(slot=1, incarnation=1, listener=other),)))
+    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
     await hub.told(0, "an answer that counts for nothing", lambda r: silence(r)[1] > 1.0)
 
 
@@ -55,9 +55,9 @@ async def test_an_operator_that_does_not_know_where_a_neighbour_is_changes_nothi
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     await meet(hub, first, second)
     await hub.told(0, "the neighbour answers", lambda r: silence(r) == {1: 0.0})
-    await hub.say(0, quiet(1, neighbours=(Neighbour(slot=1, incarnation=1),)))
+    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1),)))
     assert second.process is not None
     os.kill(second.process.pid, signal.SIGKILL)
     await hub.told(0, "the neighbour is missed", lambda r: silence(r)[1] > 1.0)
-    await hub.say(0, quiet(1, neighbours=(Neighbour(slot=1, incarnation=2),)))
+    await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=2),)))
     await hub.told(0, "another pod, of which nothing is known", lambda r: silence(r) == {})

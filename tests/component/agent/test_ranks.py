@@ -69,14 +69,14 @@ async def test_what_ranks_ask_for_is_told_together_with_their_end(hub: Hub, new_
     agent = new_agent(command=rank_command("diverge"))
     for attempt, told in ((1, ()), (2, (Skip(first=0, end=16),))):
         ready = await quiesced(hub, agent, attempt)
-        assert (ready.rollback, ready.remarks) == (None, ())
+        assert (ready.rollback, ready.warnings) == (None, ())
         lineage = (Attempt(attempt=attempt, skips=told),)
         await hub.say(0, go(attempt, ready.rendezvous, lineage=lineage))
         first = await hub.told(0, "a rank has ended", lambda r: any(rank.exit_code is not None for rank in r.ranks))
         start = 16 * len(told)
         assert first.rollback is not None and first.rollback.to_step == 5
         assert first.rollback.skip == Skip(first=start, end=start + 16)
-        assert [(one.reason, one.message) for one in first.remarks] == [("StepSkipped", "step 7 was skipped")]
+        assert [(one.reason, one.message) for one in first.warnings] == [("StepSkipped", "step 7 was skipped")]
 
 
 async def test_a_checkpoint_that_a_rank_finds_damaged_is_told_and_forgotten_with_the_attempt(
@@ -95,7 +95,7 @@ async def test_a_line_that_a_log_rule_looks_for_is_told_at_once(hub: Hub, new_ag
     agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said), str(over)), only_news=True)
     patterns = (
         LogPattern(name="boom", pattern=r"boom \d"),
-        LogPattern(name="beats", pattern="^step", stop="done$", waits=True),
+        LogPattern(name="beats", pattern="^step", stop="done$", report_absence=True),
     )
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=patterns))
@@ -124,11 +124,11 @@ async def test_a_rank_is_silent_since_its_newest_line(hub: Hub, new_agent: NewAg
     agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said)))
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="boom", pattern="boom"),)))
-    await hub.told(0, "that it prints nothing", lambda r: r.ranks and r.ranks[0].silent_seconds > 1.0)
+    await hub.told(0, "that it prints nothing", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0)
     began = time.monotonic()
     said.touch()
     report = await hub.told(0, "the line", lambda r: r.log != ())
-    assert report.ranks[0].silent_seconds < time.monotonic() - began
+    assert report.ranks[0].no_output_seconds < time.monotonic() - began
 
 
 async def test_a_progress_bar_hides_no_line_and_is_a_sign_of_life(
@@ -139,7 +139,7 @@ async def test_a_progress_bar_hides_no_line_and_is_a_sign_of_life(
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="loss", pattern="^{'loss'"),)))
     running = await hub.told(0, "it moves", lambda r: r.ranks != ())
-    await hub.told(0, "it is heard", lambda r: r.sequence > running.sequence + 3 and r.ranks[0].silent_seconds < 1.0)
+    await hub.told(0, "it is heard", lambda r: r.sequence > running.sequence + 3 and r.ranks[0].no_output_seconds < 1.0)
     trigger.touch()
     report = await hub.told(0, "the line", lambda r: r.log != ())
     assert report.log[0].line == "{'loss': 2.3}"

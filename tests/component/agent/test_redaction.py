@@ -39,7 +39,7 @@ async def test_secrets_do_not_leave_the_pod(hub: Hub, new_agent: NewAgent) -> No
     await agent.says("[rank 0] RuntimeError")
 
     assert report.log[0].line.endswith(".***"), "log rules match the original line and quote the redacted one"
-    assert report.remarks[0].message == "denied for ***"
+    assert report.warnings[0].message == "denied for ***"
     for text in (repr(hub.reports[0]), diagnostics.read_text(), agent.log):
         assert "RuntimeError: https://bob:***@hub.example ***" in text
         assert "HIDDEN" not in text

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Keep
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.checkpointing.manifest import best_of
 from ciuic_trainer.checkpointing.repository import RunStore
 from ciuic_trainer.checkpointing.shard_format import ShardIdentity, layout
@@ -26,7 +26,7 @@ def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: RunStore) -
     second = attempt_link(2, 1, CheckpointId(20, 1))
     for step in (25, 35, 45):
         save(run, step, second, lineage=(FIRST,))
-    deleted = list(run.retain(2, (FIRST, second), Keep(last=2), lambda: True))
+    deleted = list(run.retain(2, (FIRST, second), RetentionPolicy(last=2), lambda: True))
     assert deleted == [CheckpointId(10, 1), CheckpointId(25, 2)]
     # 30.a1 and 40.a1 are of a dead branch: not ours to judge here
     assert [name for name in s3.objects() if name.startswith("manifests/")] == [
@@ -39,14 +39,14 @@ def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gatew
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     told = attempt_link(2, 1, CheckpointId(10, 1))
-    assert list(run.retain(1, (FIRST, told), Keep(last=2), lambda: True)) == [CheckpointId(20, 1)]
+    assert list(run.retain(1, (FIRST, told), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(20, 1)]
 
 
 def test_a_manifest_goes_before_its_shards(s3: Gateway, run: RunStore) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
-    assert list(run.retain(1, (FIRST,), Keep(last=2), lambda: next(answers))) == []
+    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers))) == []
     assert "manifests/10.a1.json" not in s3.objects()
     assert "steps/10.a1/rank-00000" in s3.objects()
     assert look(s3, run).refused == ()
@@ -56,11 +56,11 @@ def test_what_an_interrupted_deletion_left_goes_the_next_time(s3: Gateway, run: 
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
-    list(run.retain(1, (FIRST,), Keep(last=2), lambda: next(answers)))
+    list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers)))
     put(run, CheckpointId(25, 1), 0)  # still being uploaded, and not older than what is kept
     other = attempt_link(7)
     put(run, CheckpointId(5, 7), 0)  # of another branch
-    assert list(run.retain(1, (FIRST, other), Keep(last=2), lambda: True)) == [CheckpointId(10, 1)]
+    assert list(run.retain(1, (FIRST, other), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(10, 1)]
     kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
     assert kept == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
@@ -69,7 +69,7 @@ def test_nothing_is_deleted_without_leave(s3: Gateway, run: RunStore) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     before = s3.objects()
-    assert list(run.retain(1, (FIRST,), Keep(last=2), lambda: False)) == []
+    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: False)) == []
     assert s3.objects() == before
 
 
@@ -77,9 +77,9 @@ def test_archived_checkpoints_stay(s3: Gateway, run: RunStore) -> None:
     """The first at or after each multiple: 200 was never uploaded."""
     for step in (50, 100, 150, 250, 280, 300, 350, 400, 410):
         save(run, step, FIRST)
-    deleted = list(run.retain(1, (FIRST,), Keep(last=2, every_steps=100), lambda: True))
+    deleted = list(run.retain(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == [50, 150, 280, 350]
-    assert list(run.retain(1, (FIRST,), Keep(last=2, every_steps=100), lambda: True)) == []
+    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True)) == []
 
 
 def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
@@ -101,7 +101,7 @@ def test_the_best_checkpoint_stays(run: RunStore, best: dict[int, int], superflu
         for rank in range(WORLD):
             put_data(run, checkpoint, rank, noted(checkpoint, CheckpointId(of, 1)))
         assert run.commit(checkpoint, (FIRST,)) == []
-    deleted = list(run.retain(1, (FIRST,), Keep(last=2), lambda: True))
+    deleted = list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
     assert best_of(memoryview(noted(CheckpointId(10, 1), None))) is None
     assert best_of(memoryview(b"of another trainer")) is None

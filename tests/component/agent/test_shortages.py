@@ -22,8 +22,8 @@ async def test_a_full_volume_is_told_until_there_is_room(hub: Hub, new_agent: Ne
     results = volume / "results"
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
-    full = await hub.told(0, "it is short", lambda report: bool(report.shortages))
-    (sentence,) = (one for one in full.shortages if str(volume) in one)
+    full = await hub.told(0, "it is short", lambda report: bool(report.resource_pressure))
+    (sentence,) = (one for one in full.resource_pressure if str(volume) in one)
     assert "0 MiB of 8 MiB left" in sentence
     results.unlink()
-    await hub.told(0, "there is room", lambda report: not any(str(volume) in one for one in report.shortages))
+    await hub.told(0, "there is room", lambda report: not any(str(volume) in one for one in report.resource_pressure))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import Keep
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
 from ciuic_trainer.agent.checkpoints.upload_context import Orders
 from ciuic_trainer.agent.checkpoints.uploader import Uploads
@@ -236,7 +236,7 @@ async def test_only_a_confirmed_attempt_deletes(
     """One that the operator has not spoken to for a while may have been replaced."""
     tier, lineage = filled(tmp_path), (attempt_link(1),)
     mine = slot_0(run, tier)
-    orders = Orders(attempt=1, lineage=lineage, tiers={0: tier}, keep=Keep(last=2))
+    orders = Orders(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
     mine.order(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     put_other(run)
     await eventually("the first", mine.done)
@@ -265,7 +265,9 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
 
     monkeypatch.setattr(Store, "delete", meanwhile)
     mine = slot_0(run, tier)
-    orders = Orders(attempt=1, lineage=(link,), tiers={0: tier}, keep=Keep(last=2), confirmed_at=time.monotonic())
+    orders = Orders(
+        attempt=1, lineage=(link,), tiers={0: tier}, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()
+    )
     mine.order(orders)
     put_other(run)
     await eventually("all that is old is gone", lambda: run.checkpoints() == [CHECKPOINT, next_one])

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from ciuic_operator.alerts.model import Alert
-from ciuic_operator.alerts.sender import Courier
+from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
 from localcluster import packages
@@ -66,7 +66,7 @@ def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
 async def test_what_begins_burns_until_it_is_over(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
     (tmp_path / "url").write_text(alertmanager)
     receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER)
-    courier = Courier(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
+    courier = AlertSender(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
     async with aiohttp.ClientSession() as session:
 
         async def say(alert: Alert) -> None:
@@ -80,12 +80,12 @@ async def test_what_begins_burns_until_it_is_over(tmp_path: Path, oncall: ChatSe
 
         await say(RESTARTING)
         await eventually("somebody hears of it", lambda: newest("Restarting") == "firing")
-        await say(replace(RESTARTING, over=True))
+        await say(replace(RESTARTING, resolved=True))
         await eventually("and that it is over", lambda: newest("Restarting") == "resolved")
         await say(COMPLETE)
         await eventually("a job is complete", lambda: newest("Complete") == "firing")
         assert newest("Waiting") is None, "what never was is not over"
         await say(FAILED)
         await eventually("the job has failed", lambda: newest("Failed") == "firing")
-        await say(replace(FAILED, over=True))
+        await say(replace(FAILED, resolved=True))
         await eventually("and is deleted", lambda: newest("Failed") == "resolved")

@@ -18,9 +18,9 @@ import pytest
 from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import JobStatus, RestartCounts, State
 from ciuic_operator.alerts import queue, sender
-from ciuic_operator.alerts.dispatcher import Desk
-from ciuic_operator.alerts.formats.http import Answer, Outgoing
-from ciuic_operator.alerts.sender import Courier
+from ciuic_operator.alerts.dispatcher import AlertDispatcher
+from ciuic_operator.alerts.formats.http import Request, Response
+from ciuic_operator.alerts.sender import AlertSender
 from ciuic_operator.core.model import Job
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.telemetry.metrics import Metrics
@@ -46,18 +46,18 @@ def folder(tmp_path: Path) -> Path:
 
 def courier(
     folder: Path, kind: ReceiverType, url: str, metrics: Metrics | None = None, name: str = "oncall"
-) -> Courier:
+) -> AlertSender:
     place = folder / name
     place.mkdir(parents=True, exist_ok=True)
     if url:
         (place / "url").write_text(f"{url}/send?key={KEY}\n")
     (place / "secret").write_text(SIGNING)
-    return Courier(Receiver(name=name, type=kind), place, metrics or Metrics(), lambda: NOW)
+    return AlertSender(Receiver(name=name, type=kind), place, metrics or Metrics(), lambda: NOW)
 
 
 @asynccontextmanager
-async def delivering(*couriers: Courier) -> AsyncIterator[Desk]:
-    desk = Desk(couriers, lambda: NOW)
+async def delivering(*couriers: AlertSender) -> AsyncIterator[AlertDispatcher]:
+    desk = AlertDispatcher(couriers, lambda: NOW)
     task = asyncio.create_task(desk.run())
     try:
         yield desk
@@ -76,7 +76,7 @@ def counted(metrics: Metrics, outcome: str) -> float:
 async def test_whatever_a_server_answers_the_alert_arrives_in_the_end(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 2.0)
     answers = (
         Reply(status=500, body="oops"),
         Reply(status=429, headers={"Retry-After": "0"}),
@@ -111,7 +111,7 @@ async def test_an_answer_that_comes_in_pieces_is_heard_out(folder: Path) -> None
 async def test_an_answer_without_an_end_is_judged_by_what_has_come(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "ANSWER_SECONDS", 0.5)
+    monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 0.5)
     metrics = Metrics()
     async with chat_server(Reply(in_pieces=True, without_end=True)) as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
@@ -127,7 +127,7 @@ async def test_what_makes_room_for_newer_ones_is_counted(folder: Path) -> None:
     metrics = Metrics()
     async with chat_server() as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
-        for number in range(queue.KEPT + 7):
+        for number in range(queue.MAX_QUEUED_ALERTS + 7):
             one.put(replace(RESTARTING, attempt=number))
         async with delivering(one):
             await eventually("the rest is sent", lambda: counted(metrics, "dropped") == 7)
@@ -161,9 +161,9 @@ async def test_a_server_that_hangs_holds_up_nobody_else(folder: Path) -> None:
         second = courier(folder, ReceiverType.SLACK, well.url, name="well")
         async with delivering(first, second) as desk:
             job = routed(["deaf", "well"], JobStatus())
-            desk.show(job)
+            desk.observe(job)
             for number in range(1, 300):
-                desk.show(replace(job, status=failing(number)))
+                desk.observe(replace(job, status=failing(number)))
             await eventually("the other is told", lambda: len(well.got) == 1)
             await eventually("the deaf one is tried", lambda: deaf.got)
             assert "99 alerts before these were not delivered" in well.got[0].raw.decode()
@@ -204,7 +204,7 @@ async def test_no_secret_is_ever_logged(folder: Path, caplog: pytest.LogCaptureF
     caplog.set_level(logging.DEBUG)
     answers = (
         Reply(status=500, body=f"no robot {KEY} signed by {SIGNING}"),
-        Reply(status=500, body=f"{'x' * (sender.QUOTED - len(KEY) // 2 - 10)} {KEY}"),
+        Reply(status=500, body=f"{'x' * (sender.MAX_ERROR_CHARACTERS - len(KEY) // 2 - 10)} {KEY}"),
         Reply(status=302, headers={"Location": f"http://127.0.0.1:1/{KEY}"}),
         Reply(body=f'{{"errcode":45009,"errmsg":"{KEY}"}}'),
     )
@@ -236,7 +236,7 @@ async def test_no_secret_is_ever_logged(folder: Path, caplog: pytest.LogCaptureF
 async def test_nor_what_the_client_itself_says_of_a_url(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def post(_: aiohttp.ClientSession, outgoing: Outgoing) -> Answer:
+    async def post(_: aiohttp.ClientSession, outgoing: Request) -> Response:
         raise aiohttp.InvalidURL(outgoing.url)
 
     monkeypatch.setattr(sender, "_post", post)
@@ -250,9 +250,9 @@ async def test_nor_what_the_client_itself_says_of_a_url(
 def test_a_chat_server_beside_a_test_that_blocks(folder: Path) -> None:
     """As the end-to-end tests use it."""
     with chat_server_aside() as server:
-        desk = Desk([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
-        desk.show(routed(["oncall"], JobStatus()))
-        desk.show(routed(["oncall"], failing(1)))
+        desk = AlertDispatcher([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
+        desk.observe(routed(["oncall"], JobStatus()))
+        desk.observe(routed(["oncall"], failing(1)))
         asyncio.run(desk.flush(60.0))
         assert [alert["kind"] for got in server.got for alert in got.body["alerts"]] == ["Restarting"]
 
@@ -294,9 +294,9 @@ async def test_a_mistake_of_ours_costs_one_message(
             assert "KeyError" in caplog.text
             one.put(RECOVERED)
             await eventually("the next arrives", lambda: counted(metrics, "sent") == 1)
-            monkeypatch.setattr("ciuic_operator.alerts.dispatcher.raised", lambda *_: (1 / 0 for _ in "x"))
-            desk.show(routed(["oncall"], JobStatus()))
-            desk.show(routed(["oncall"], failing(1)))
+            monkeypatch.setattr("ciuic_operator.alerts.dispatcher.detect_alerts", lambda *_: (1 / 0 for _ in "x"))
+            desk.observe(routed(["oncall"], JobStatus()))
+            desk.observe(routed(["oncall"], failing(1)))
             assert "alerts are not told" in caplog.text
 
 
@@ -320,9 +320,9 @@ class TestDesk:
         async with chat_server() as server:
             for jobs in (shown, again):
                 one = courier(folder, ReceiverType.WEBHOOK, server.url)
-                desk = Desk([one], lambda: datetime.now(UTC))
+                desk = AlertDispatcher([one], lambda: datetime.now(UTC))
                 for job in jobs:
-                    desk.show(job)
+                    desk.observe(job)
                 await desk.flush(60.0)
         return server
 
@@ -356,16 +356,16 @@ class TestDesk:
     async def test_a_wait_that_is_over_is_not_told(
         self, folder: Path, after: str | None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(queue, "PATIENCE_SECONDS", 0.0)
+        monkeypatch.setattr(queue, "WAITING_DELAY_SECONDS", 0.0)
         waiting = JobStatus(state=State.PENDING, reason=WAITING.reason)
         async with chat_server() as server:
-            desk = Desk([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
-            desk.show(routed(["oncall"], JobStatus()))
-            desk.show(routed(["oncall"], waiting))
+            desk = AlertDispatcher([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
+            desk.observe(routed(["oncall"], JobStatus()))
+            desk.observe(routed(["oncall"], waiting))
             if after is None:
                 desk.forget(builders.UID)
             else:
-                desk.show(routed(["oncall"], waiting.model_copy(update={"state": State.RUNNING, "reason": after})))
+                desk.observe(routed(["oncall"], waiting.model_copy(update={"state": State.RUNNING, "reason": after})))
             await desk.flush(60.0)
         assert server.got == []
 
@@ -375,8 +375,8 @@ class TestDesk:
                 courier(folder, ReceiverType.WEBHOOK, chat.url),
                 courier(folder, ReceiverType.ALERTMANAGER, keeper.url, name="am"),
             )
-            desk = Desk(receivers, lambda: NOW)
-            desk.show(routed(["oncall", "am"], JobStatus(state=State.FAILED, reason="WatchdogOff")))
+            desk = AlertDispatcher(receivers, lambda: NOW)
+            desk.observe(routed(["oncall", "am"], JobStatus(state=State.FAILED, reason="WatchdogOff")))
             desk.forget(builders.UID)
             await desk.flush(60.0)
         (alert,) = keeper.got[0].body
@@ -384,11 +384,11 @@ class TestDesk:
         assert chat.got == []
 
     async def test_at_the_end_nobody_is_waited_for(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(sender, "ANSWER_SECONDS", 3600.0)
+        monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 3600.0)
         async with chat_server(Reply(hangs=True)) as server:
-            desk = Desk([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
-            desk.show(routed(["oncall"], JobStatus(restarts=RestartCounts())))
-            desk.show(routed(["oncall"], failing(1)))
+            desk = AlertDispatcher([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
+            desk.observe(routed(["oncall"], JobStatus(restarts=RestartCounts())))
+            desk.observe(routed(["oncall"], failing(1)))
             async with asyncio.timeout(60):
                 await desk.flush(0.2)
 
@@ -396,9 +396,9 @@ class TestDesk:
         async with chat_server() as server:
             restricted = courier(folder, ReceiverType.WEBHOOK, server.url)
             restricted.receiver = replace(restricted.receiver, namespaces=("team-b",))
-            desk = Desk([restricted], lambda: NOW)
+            desk = AlertDispatcher([restricted], lambda: NOW)
             for namespace in ("hostile", "team-b"):
                 for status in (JobStatus(), failing(1)):
-                    desk.show(replace(routed(["oncall"], status), namespace=namespace, uid=namespace))
+                    desk.observe(replace(routed(["oncall"], status), namespace=namespace, uid=namespace))
             await desk.flush(60.0)
         assert [alert["namespace"] for got in server.got for alert in got.body["alerts"]] == ["team-b"]

@@ -12,7 +12,7 @@ import pytest
 
 from ciuic_api.wire import messages
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, Directive, LogSeen, Metrics, RankState, Report
+from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.agent_server import certificates, server
 from ciuic_operator.agent_server.auth import Claim, Peer, Refused
@@ -166,16 +166,20 @@ async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
     stepping = {"state": AgentState.RUNNING, "metrics": Metrics(step=1)}
     rank = RankState(rank=0, phase=Phase.STEP, step=1)
     assert await wakes(replace_report(sequence=3, ranks=(rank,), **stepping)) == 1, "the first completed step"
-    rank = RankState(rank=0, phase=Phase.CHECKPOINT, step=2, unmoved_seconds=3.0)
+    rank = RankState(rank=0, phase=Phase.CHECKPOINT, step=2, stalled_seconds=3.0)
     assert await wakes(replace_report(sequence=4, ranks=(rank,), **stepping | {"metrics": Metrics(step=2)})) == 0
     rank = RankState(rank=0, phase=Phase.EXIT, step=2, exit_code=-9)
     assert await wakes(replace_report(sequence=5, ranks=(rank,), **stepping)) == 1, "an exit code"
     held = (CheckpointId(2, 1),)
-    assert await wakes(replace_report(sequence=6, ranks=(rank,), held=held, **stepping)) == 1, "a held checkpoint"
-    line = LogSeen(name="boom", watched_seconds=9.0, seen_seconds_ago=0.1)
-    assert await wakes(replace_report(sequence=7, ranks=(rank,), held=held, log=(line,), **stepping)) == 1, "a line"
-    line = LogSeen(name="boom", watched_seconds=19.0, seen_seconds_ago=0.2)
-    assert await wakes(replace_report(sequence=8, ranks=(rank,), held=held, log=(line,), **stepping)) == 0
+    assert await wakes(replace_report(sequence=6, ranks=(rank,), local_checkpoints=held, **stepping)) == 1, (
+        "a held checkpoint"
+    )
+    line = LogObservation(name="boom", watched_seconds=9.0, seen_seconds_ago=0.1)
+    assert (
+        await wakes(replace_report(sequence=7, ranks=(rank,), local_checkpoints=held, log=(line,), **stepping)) == 1
+    ), "a line"
+    line = LogObservation(name="boom", watched_seconds=19.0, seen_seconds_ago=0.2)
+    assert await wakes(replace_report(sequence=8, ranks=(rank,), local_checkpoints=held, log=(line,), **stepping)) == 0
     await socket.close()
     await eventually("the disconnect wakes", lambda: not harness.hub.agents(JOB)["pod-0"].connected)
     assert len(harness.changes) == 8
@@ -334,9 +338,9 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"evidence": messages.Evidence(attempt=1)},
+        {"evidence": messages.Diagnostics(attempt=1)},
         {"gpu_faults": (messages.GpuFault(gpu=0, xid=79),)},
-        {"rollback": messages.Rollback(why="The loss diverged.")},
+        {"rollback": messages.Rollback(message="The loss diverged.")},
         {"ending": True},
     ],
 )

@@ -129,7 +129,7 @@ def test_nodes_to_be_avoided() -> None:
         ("true", False, True, None),
         ("true", True, True, None),
         ("false", False, False, None),
-        ("false", True, False, Reason.WATCHDOG_CONTRADICTION),
+        ("false", True, False, Reason.INVALID_SPEC),
         ("yes", False, False, Reason.INVALID_SPEC),
         ("yes", True, True, Reason.INVALID_SPEC),
     ],

@@ -225,7 +225,7 @@ def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path
         assert attempt.wait() == (1, 1), attempt.outputs()
         asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackAsked)]
     why = "step 1: more than 3 samples make losses that are not finite; look at the data"
-    assert asked == [Rollback(why=why)] * WORLD_SIZE and why in attempt.output(1)
+    assert asked == [Rollback(message=why)] * WORLD_SIZE and why in attempt.output(1)
 
 
 def test_a_rank_that_always_computes_wrong_ends_itself(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

@@ -21,7 +21,10 @@ STEP = 16
 
 def everywhere(running: Job) -> set[CheckpointId]:
     """As the operator sees it."""
-    reports = {rank: quiet(rank, 4, held=tuple(held.checkpoint for held in running.held(rank))) for rank in range(2)}
+    reports = {
+        rank: quiet(rank, 4, local_checkpoints=tuple(held.checkpoint for held in running.held(rank)))
+        for rank in range(2)
+    }
     return in_memories(reports, 2)
 
 

@@ -79,7 +79,7 @@ class PretendAgent:
             self.state, self.exit_code = AgentState.EXITED, messages.STOPPED_EXIT_CODE
 
     async def _run(self) -> None:
-        context = ssl.create_default_context(cadata=self.config.hub_ca_pem)
+        context = ssl.create_default_context(cadata=self.config.server_ca_pem)
         headers = {
             "Authorization": f"Bearer {self.token}",
             messages.HEADER_NAMESPACE: self.config.namespace,
@@ -89,7 +89,7 @@ class PretendAgent:
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)) as session:
             while True:
                 try:
-                    async with session.ws_connect(self.config.hub_url, headers=headers) as socket:
+                    async with session.ws_connect(self.config.server_url, headers=headers) as socket:
                         await self._speak(socket)
                 except aiohttp.WSServerHandshakeError as refusal:
                     self.refusals.append(f"{refusal.status}")

@@ -214,7 +214,7 @@ def diverge() -> None:
     sender = Sender(env.messages_socket)
     sender.send(Record(env.rank, "StepSkipped", "step 7 was skipped"))
     last = max((skip.end for skip in env.skips), default=0)
-    asked = Rollback(why="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
+    asked = Rollback(message="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
     sender.send(RollbackAsked(env.rank, asked))
     os._exit(1)
 
@@ -227,7 +227,7 @@ def find_damage() -> None:
     from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
-    failure = RestoreFailure(checkpoint=CheckpointId(5, 1), why="it differs from what was saved")
+    failure = RestoreFailure(checkpoint=CheckpointId(5, 1), message="it differs from what was saved")
     Sender(env.messages_socket).send(RestoreFailed(env.rank, failure))
     os._exit(1)
 

@@ -11,7 +11,7 @@ from ciuic_trainer.ipc import flight_recorder
 def test_a_rank_may_be_in_many_groups() -> None:
     """With tensor, expert, context and pipeline parallelism in some twenty."""
     calls = [
-        Collective(group=f"nccl:{group}", number=turn, operation="all_reduce", over=True)
+        Collective(group=f"nccl:{group}", number=turn, operation="all_reduce", completed=True)
         for turn in range(3)
         for group in range(24)
     ]
@@ -32,8 +32,8 @@ def test_each_backend_of_a_group_counts_for_itself(tmp_path: Path) -> None:
     file.write_text("\n".join((dump("gloo:broadcast", 28, 29, 30), dump("nccl:_all_gather_base", 6, 7))))
     told = flight_recorder.telling(flight_recorder.answered(file), ranks=1)
     assert told == (
-        Collective(group="gloo:0", number=29, operation="broadcast", over=True),
-        Collective(group="gloo:0", number=30, operation="broadcast", over=True),
-        Collective(group="nccl:0", number=6, operation="_all_gather_base", over=True),
-        Collective(group="nccl:0", number=7, operation="_all_gather_base", over=True),
+        Collective(group="gloo:0", number=29, operation="broadcast", completed=True),
+        Collective(group="gloo:0", number=30, operation="broadcast", completed=True),
+        Collective(group="nccl:0", number=6, operation="_all_gather_base", completed=True),
+        Collective(group="nccl:0", number=7, operation="_all_gather_base", completed=True),
     )

@@ -2,11 +2,11 @@
 
 import pytest
 
-from ciuic_api.wire.messages import FailureKind, LogPattern, LogSeen
+from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
 from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS, LogWatch
 
 FATAL = LogPattern(name="fatal", pattern=r"CUDA error: \w+")
-BEATS = LogPattern(name="beats", pattern=r"^step \d+", stop="^done$", waits=True)
+BEATS = LogPattern(name="beats", pattern=r"^step \d+", stop="^done$", report_absence=True)
 
 
 class Watched:
@@ -19,7 +19,7 @@ class Watched:
     def _tell(self) -> None:
         self.told += 1
 
-    def seen(self) -> dict[str, LogSeen]:
+    def seen(self) -> dict[str, LogObservation]:
         return {one.name: one for one in self.watch.seen()}
 
 
@@ -41,7 +41,7 @@ def test_a_line_is_told_once_with_who_said_it_first(ranks: Watched) -> None:
 
 def test_what_is_waited_for(ranks: Watched) -> None:
     ranks.now += 5
-    assert ranks.seen()["beats"] == LogSeen(name="beats", pattern=BEATS.pattern, watched_seconds=5.0)
+    assert ranks.seen()["beats"] == LogObservation(name="beats", pattern=BEATS.pattern, watched_seconds=5.0)
     ranks.watch.hear(0, "step 1", whole=True)
     ranks.now += 30
     assert ranks.seen()["beats"].seen_seconds_ago == 30.0 and not ranks.seen()["beats"].stopped
@@ -63,17 +63,17 @@ def test_another_attempt_begins_anew(ranks: Watched) -> None:
     ranks.watch.hear(0, "CUDA error: x", whole=True)
     ranks.now += 9
     ranks.watch.begin()
-    assert ranks.seen() == {"beats": LogSeen(name="beats", pattern=BEATS.pattern, watched_seconds=0.0)}
+    assert ranks.seen() == {"beats": LogObservation(name="beats", pattern=BEATS.pattern, watched_seconds=0.0)}
 
 
 def test_rules_may_change_while_ranks_run(ranks: Watched) -> None:
     ranks.watch.hear(0, "step 1", whole=True)
     ranks.watch.hear(0, "CUDA error: x", whole=True)
     ranks.now += 4
-    ranks.watch.look_for((FATAL, LogPattern(name="beats", pattern="^epoch", waits=True)))
+    ranks.watch.look_for((FATAL, LogPattern(name="beats", pattern="^epoch", report_absence=True)))
     found = ranks.seen()
     assert found["fatal"].first_seconds_ago == 4.0, "what has not changed goes on"
-    assert found["beats"] == LogSeen(name="beats", pattern="^epoch", watched_seconds=0.0)
+    assert found["beats"] == LogObservation(name="beats", pattern="^epoch", watched_seconds=0.0)
     ranks.watch.look_for(())
     assert ranks.seen() == {}
     ranks.watch.hear(0, "CUDA error: x", whole=True)

@@ -24,7 +24,7 @@ async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: p
         await eventually("it waits", lambda: restore.waiting(time.monotonic()) is not None)
         waits = restore.waiting(time.monotonic() + 90.0)
         assert waits is not None and waits.seconds >= 90.0 and restore.failed is None
-        assert waits.why == "checkpoint 10.a1 is waited for; the last try ended with: bucket b does not answer"
+        assert waits.message == "checkpoint 10.a1 is waited for; the last try ended with: bucket b does not answer"
         outcomes[0] = None
 
         def is_restored() -> bool:
@@ -44,7 +44,7 @@ async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> 
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         assert restore.waiting(time.monotonic() + 590.0) is None
         waits = restore.waiting(time.monotonic() + 610.0)
-        assert waits is not None and waits.seconds >= 600.0 and "still on its way" in waits.why
+        assert waits is not None and waits.seconds >= 600.0 and "still on its way" in waits.message
         arrived.set()
         await eventually("it is there", lambda: restore.restored is not None)
         assert restore.waiting(time.monotonic() + 610.0) is None

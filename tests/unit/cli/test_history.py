@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.status.job import LEDGER_KEPT
+from ciuic_api.status.job import RECENT_FAILURES
 from ciuic_cli.common.console import console
 from ciuic_cli.views.history import ettr, history_view, totals
 from tests.unit.cli.recordings import NAMES, load, recorded
@@ -104,7 +104,7 @@ def test_restarts_that_were_mistaken_are_said() -> None:
 
 def test_older_failures_are_said_to_be_missing() -> None:
     assert lines(ledger=[RECOVERED], restarts={"total": 12})[0] == "tiny  the newest failure"
-    last = [RECOVERED] * (LEDGER_KEPT - 1) + [UNDER_WAY]
+    last = [RECOVERED] * (RECENT_FAILURES - 1) + [UNDER_WAY]
     assert lines(ledger=last, restarts={"total": 8})[0] == "tiny  the newest 8 failures", "the last was not restarted"
 
 

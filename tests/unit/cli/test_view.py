@@ -113,9 +113,9 @@ def test_the_steps_of_a_script_are_not_known() -> None:
 def test_what_is_wrong_beside_the_state_is_shown() -> None:
     message = "the agents of tiny-0-0 look for another installation of the operator at elsewhere:9443"
     at = "2026-11-30T23:34:12Z"
-    condition = {"type": "AgentsElsewhere", "status": "True", "message": message, "lastTransitionTime": at}
+    condition = {"type": "OperatorMismatch", "status": "True", "message": message, "lastTransitionTime": at}
     text = shown(recorded("running", conditions=[condition]))
-    assert "warning      AgentsElsewhere, for 1m 00s" in text and f"{message}." in text
+    assert "warning      OperatorMismatch, for 1m 00s" in text and f"{message}." in text
     assert "next         kubectl deepseek suspend tiny -n cli-rec" in text
     assert "warning" not in shown(recorded("running", conditions=[condition | {"status": "False"}]))
     assert "warning" not in shown(recorded("running", conditions=[condition | {"type": "Running"}]))
@@ -126,8 +126,12 @@ def test_what_is_wrong_beside_the_state_is_shown() -> None:
     [
         ("SlowRank", {"slot": 1, "rank": 3, "node": "node8"}, "kubectl deepseek avoid-node tiny node8 -n cli-rec"),
         ("GpuFault", {"slot": 1, "node": "node8"}, "kubectl describe node node8"),
-        ("LogRule", {"slot": 1, "rank": 3, "node": "n"}, "kubectl deepseek logs tiny -n cli-rec --rank 3 --tail 40"),
-        ("LogRule", {}, "kubectl deepseek logs tiny -n cli-rec --rank all --tail 40"),
+        (
+            "LogRuleTriggered",
+            {"slot": 1, "rank": 3, "node": "n"},
+            "kubectl deepseek logs tiny -n cli-rec --rank 3 --tail 40",
+        ),
+        ("LogRuleTriggered", {}, "kubectl deepseek logs tiny -n cli-rec --rank all --tail 40"),
     ],
 )
 def test_the_command_for_a_warning_names_its_place(kind: str, place: dict[str, object], command: str) -> None:

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from ciuic_api.status.goodput import Account, Mark, Stages
-from ciuic_api.status.job import LedgerEntry, LineageLink
+from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
+from ciuic_api.status.job import FailureRecord, LineageLink
 from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
@@ -68,10 +68,15 @@ class Job:
     ) -> Plan:
         held = (checkpoint(step, of),) if tier == "memory" else ()
         run = run_state(attempt, manifests=() if tier == "memory" else (checkpoint(step, of),))
-        return self.at(seconds, quiet(0, attempt, run=run, held=held), quiet(1, attempt, held=held), pods=pods)
+        return self.at(
+            seconds,
+            quiet(0, attempt, run=run, local_checkpoints=held),
+            quiet(1, attempt, local_checkpoints=held),
+            pods=pods,
+        )
 
-    def entry(self) -> LedgerEntry:
-        return self.status.ledger[-1]
+    def entry(self) -> FailureRecord:
+        return self.status.failure_history[-1]
 
 
 def trained() -> Job:
@@ -184,12 +189,12 @@ def test_a_crash_during_the_recovery() -> None:
     one.fails(100, 9)
     one.is_let_go(110, 2, 8)
     one.fails(120, 0, attempt=2)
-    first, second = one.status.ledger
+    first, second = one.status.failure_history
     assert not first.recovered and first.stages is not None
     assert (first.stages.pods, first.stages.restore, first.lost_steps) == (0, None, 1)
     one.is_let_go(130, 3, 8)
     one.trains(140, 9, attempt=3)
-    first, second = one.status.ledger
+    first, second = one.status.failure_history
     assert not first.recovered and second.recovered and (first.lost_steps, second.lost_steps) == (1, 0)
     assert one.status.ettr == "0.500"  # 70 of 140 s
 
@@ -234,14 +239,16 @@ def test_an_operator_that_was_away() -> None:
     one.fails(1000, 79, ago=200.0)
     assert one.entry().failed_at == accounts.moment(NOW + timedelta(seconds=800))
     assert one.entry().stages == Stages(detect=200_000, decide=0)
-    assert one.status.account is not None and one.status.account.marks[-1] == Mark(step=79, at=800_000, kept=780_000)
+    assert one.status.goodput is not None and one.status.goodput.marks[-1] == ProgressMark(
+        step=79, elapsed_milliseconds=800_000, productive_milliseconds=780_000
+    )
 
 
 def test_an_operator_that_comes_back_to_silence_changes_nothing() -> None:
     one = trained()
     before = one.status
     one.at(110)
-    assert (one.status.account, one.status.ettr) == (before.account, before.ettr)
+    assert (one.status.goodput, one.status.ettr) == (before.goodput, before.ettr)
 
 
 def test_a_job_of_an_older_operator_begins_its_account_where_it_is() -> None:
@@ -249,7 +256,9 @@ def test_a_job_of_an_older_operator_begins_its_account_where_it_is() -> None:
     one.trains(0, 500)
     one.trains(10, 501)
     one.trains(20, 502)
-    assert one.status.account is not None and one.status.account.marks[0] == Mark(step=500, at=0, kept=0)
+    assert one.status.goodput is not None and one.status.goodput.marks[0] == ProgressMark(
+        step=500, elapsed_milliseconds=0, productive_milliseconds=0
+    )
     assert (one.status.ettr, one.status.lost_steps) == ("0.500", 0)
 
 
@@ -258,10 +267,10 @@ def test_a_hang_is_dated_back_to_the_last_movement() -> None:
     one.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
         one.trains(10 * step, step)
-    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, unmoved_seconds=2000.0),)) for s in (0, 1)]
+    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2000.0),)) for s in (0, 1)]
     one.at(2090, *still)
-    assert one.status.evidence_since is not None and one.status.attempt == 1
-    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, unmoved_seconds=2011.0),)) for s in (0, 1)]
+    assert one.status.diagnostics_request_time is not None and one.status.attempt == 1
+    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2011.0),)) for s in (0, 1)]
     one.at(2101, *still)
     assert one.status.attempt == 2 and one.entry().stages == Stages(detect=2_000_000, decide=11_000)
     one.is_let_go(2102, 2, 9)
@@ -282,9 +291,9 @@ def test_a_job_that_is_over_changes_no_more(code: int, state: State) -> None:
     one.status = one.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else one.status
     done = [ended(slot, code, step=100, uploads_done=True) for slot in (0, 1)]
     one.at(1100, *done)
-    final = (one.status.state, one.status.account, one.status.ettr)
+    final = (one.status.state, one.status.goodput, one.status.ettr)
     one.at(9000, *done)
-    assert (one.status.state, one.status.account, one.status.ettr) == final and final[0] is state
+    assert (one.status.state, one.status.goodput, one.status.ettr) == final and final[0] is state
 
 
 def test_the_first_of_several_faults_dates_them_all() -> None:
@@ -311,13 +320,13 @@ def test_the_status_of_a_job_that_failed_much_stays_small() -> None:
         one.is_let_go(now + 5, attempt, step - 1, of=attempt - 1)
         step, now = step - 1, now + 10
     text = one.status.model_dump_json(by_alias=True, exclude_none=True)
-    assert len(one.status.ledger) == 8 and len(text) < 10_000, f"{len(text)} bytes"
+    assert len(one.status.failure_history) == 8 and len(text) < 10_000, f"{len(text)} bytes"
 
 
 # ---- the arithmetic alone
 
 
-def steady(until: int, every: int = 10 * SECOND) -> Account:
+def steady(until: int, every: int = 10 * SECOND) -> Goodput:
     """Steps of equal length without any loss."""
     one = stepped(opened(NOW, 0), 1, 0, NOW)
     for number in range(1, until // every + 1):
@@ -327,8 +336,13 @@ def steady(until: int, every: int = 10 * SECOND) -> Account:
 
 def test_marks_are_few_and_the_last_hour_is_among_them() -> None:
     one = steady(10 * HOUR)
-    assert len(one.marks) <= 20 and one.marks[0] == Mark(step=0, at=0, kept=0)
-    assert all(later.at - earlier.at <= CELL for earlier, later in zip(one.marks[2:], one.marks[3:], strict=False))
+    assert len(one.marks) <= 20 and one.marks[0] == ProgressMark(
+        step=0, elapsed_milliseconds=0, productive_milliseconds=0
+    )
+    assert all(
+        later.elapsed_milliseconds - earlier.elapsed_milliseconds <= CELL
+        for earlier, later in zip(one.marks[2:], one.marks[3:], strict=False)
+    )
 
 
 @pytest.mark.parametrize("back", [1, 2, 30, 359, 720, 3000])
@@ -336,7 +350,10 @@ def test_a_roll_back_finds_the_moment_of_its_step(back: int) -> None:
     """Of steady steps to the step, however few marks are left."""
     one = steady(10 * HOUR)
     tip = one.marks[-1]
-    assert rolled_back(one, tip.step - back).marks[-1].kept == tip.kept - 10 * SECOND * back
+    assert (
+        rolled_back(one, tip.step - back).marks[-1].productive_milliseconds
+        == tip.productive_milliseconds - 10 * SECOND * back
+    )
 
 
 def test_the_last_hour_forgets_what_came_before() -> None:
@@ -354,7 +371,7 @@ def test_a_clock_that_goes_back_takes_nothing_away() -> None:
     assert later.marks[-1] == replace_mark(one.marks[-1], step=1000)
 
 
-def replace_mark(mark: Mark, step: int) -> Mark:
+def replace_mark(mark: ProgressMark, step: int) -> ProgressMark:
     return mark.model_copy(update={"step": step})
 
 
@@ -362,7 +379,10 @@ def test_a_lineage_that_came_from_another_job_is_not_its_account() -> None:
     one = opened(NOW, 500)
     one = stepped(one, 1, 501, NOW + timedelta(seconds=10))
     back = rolled_back(one, 400)
-    assert (accounts.lost_steps(one, 400), back.marks[-1]) == (101, Mark(step=400, at=10_000, kept=0))
+    assert (accounts.lost_steps(one, 400), back.marks[-1]) == (
+        101,
+        ProgressMark(step=400, elapsed_milliseconds=10_000, productive_milliseconds=0),
+    )
 
 
 def test_the_lineage_is_not_asked() -> None:
@@ -384,7 +404,7 @@ def test_pods_that_are_made_anew_are_a_stage() -> None:
 
 def test_a_job_that_had_nothing_left_to_train_has_no_share() -> None:
     """Applied again when it was done: it restores the last step and ends."""
-    one = Job(status(State.PENDING, 2, released=False, parent=1, lineage=(LineageLink(attempt=1),)))
+    one = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
     one.is_let_go(0, 2, 100, tier=Tier.S3)
     assert one.status.restored is not None and one.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))
@@ -398,8 +418,8 @@ def test_a_job_that_had_nothing_left_to_train_has_no_share() -> None:
     [
         pytest.param("Hang", 1, (10, 10), 1, id="they had moved on"),
         pytest.param("Hang", 1, (10, 9), 0, id="one of them was ahead of the others before"),
-        pytest.param("LogRule", None, (10, 10), 1, id="no line had come"),
-        pytest.param("LogRule", 1, (10, 10), 0, id="a line was the fault"),
+        pytest.param("LogRuleTriggered", None, (10, 10), 1, id="no line had come"),
+        pytest.param("LogRuleTriggered", 1, (10, 10), 0, id="a line was the fault"),
         pytest.param("RankKilled", 1, (10, 10), 0, id="a death is no judgement"),
     ],
 )
@@ -410,7 +430,7 @@ def test_a_restart_of_ranks_that_moved_on_was_a_mistake(
     one = trained()
     one.fails(103, 9)
     judged = one.entry().model_copy(update={"reason": reason, "slot": slot})
-    one.status = one.status.model_copy(update={"ledger": (judged,)})
+    one.status = one.status.model_copy(update={"failure_history": (judged,)})
     for seconds in (104, 105):
         one.at(seconds, *(trains(slot, 1, step) for slot, step in enumerate(steps)))
-    assert (one.status.restarts.mistaken, one.entry().mistaken) == (mistaken, bool(mistaken))
+    assert (one.status.restarts.false_positive, one.entry().false_positive) == (mistaken, bool(mistaken))

@@ -98,7 +98,7 @@ def refused(incarnation: int, world_now: World, behind_seconds: float = 0.0) -> 
 @pytest.mark.parametrize(("behind_seconds", "least", "most"), [(0.0, 8, 20), (3600.0, 20, 40)])
 def test_a_pod_that_its_node_refuses_is_made_again_after_a_pause(behind_seconds: float, least: int, most: int) -> None:
     """The scheduler does not learn of it, and chooses the same node again. The operator's clock may be behind the server's."""
-    waits = status(State.PENDING, 0, released=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
+    waits = status(State.PENDING, 0, ranks_started=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
     of = world(job(waits), (pod(0),), {0: quiet(0, 0)})
     made: list[int] = []
     reasons: set[Reason] = set()
@@ -135,12 +135,14 @@ def test_a_node_on_which_pods_do_not_start_is_left_once(refuses: bool) -> None:
         return planner.plan(replace(of, free_nodes={"other": nodes["other"]}))
 
     left = seen(waits, "bad")
-    assert [(one.node, one.required) for one in left.status.avoided] == [("bad", False)]
+    assert [(one.node, one.required) for one in left.status.excluded_nodes] == [("bad", False)]
     assert "it is tried on another node" in left.message and deletes("tiny-1-2")(left), "others may be well there"
     again = seen(left.status, "other")
-    assert again.status.avoided == left.status.avoided and deletes()(again)
-    (blamed,) = left.status.avoided
-    yesterday = waits.model_copy(update={"avoided": (blamed.model_copy(update={"until": "2026-11-30T16:00:00Z"}),)})
+    assert again.status.excluded_nodes == left.status.excluded_nodes and deletes()(again)
+    (blamed,) = left.status.excluded_nodes
+    yesterday = waits.model_copy(
+        update={"excluded_nodes": (blamed.model_copy(update={"until": "2026-11-30T16:00:00Z"}),)}
+    )
     assert deletes("tiny-1-2")(seen(yesterday, "other")), "that was for another start"
 
 

@@ -92,7 +92,7 @@ def test_all_that_is_recorded_is_judged() -> None:
 
 
 def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, over: bool = False) -> Collective:
-    return Collective(group=group, number=number, operation=operation, over=over)
+    return Collective(group=group, number=number, operation=operation, completed=over)
 
 
 def rank(number: int, *calls: Collective, at: str = "team/train.py:9 item") -> Stack:

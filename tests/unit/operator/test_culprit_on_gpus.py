@@ -57,7 +57,7 @@ class Rank:
 
     def told(self) -> Stack:
         calls = [
-            Collective(group=f"nccl2:{axis}{group}", number=number, operation=operation, over=call in self.left)
+            Collective(group=f"nccl2:{axis}{group}", number=number, operation=operation, completed=call in self.left)
             for call, operation, _ in self.called
             for axis, group, number in [call]
         ]

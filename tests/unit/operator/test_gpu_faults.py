@@ -8,8 +8,8 @@ from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
-from ciuic_api.status.job import AvoidedNode, ExclusionReason, Pace
-from ciuic_api.wire.messages import Evidence, GpuFault, RankState, Report
+from ciuic_api.status.job import ExcludedNode, ExclusionReason, PhaseDuration
+from ciuic_api.wire.messages import Diagnostics, GpuFault, RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import Job, Node, Plan
@@ -36,13 +36,15 @@ from tests.support.builders import (
 
 UNCONTAINED = GpuFault(gpu=3, xid=95)
 ILLEGAL_ACCESS = GpuFault(gpu=3, xid=31)
-QUICK = status(paces=(Pace(phase=Phase.STEP, p99_milliseconds=500),), paces_of=pace_key(job().spec))
+QUICK = status(
+    phase_durations=(PhaseDuration(phase=Phase.STEP, p99_milliseconds=500),), phase_durations_hash=pace_key(job().spec)
+)
 """Of a job that never stood still for long: 30 s are its limit."""
 FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
 
 
 def beside(fault: GpuFault, unmoved_seconds: float) -> Report:
-    ranks = (RankState(rank=1, phase=Phase.STEP, step=17, unmoved_seconds=unmoved_seconds),)
+    ranks = (RankState(rank=1, phase=Phase.STEP, step=17, stalled_seconds=unmoved_seconds),)
     return trains(1, ranks=ranks, gpu_faults=(fault,))
 
 
@@ -56,10 +58,10 @@ def after_stacks(*reports: Report, of: Job | None = None, free: tuple[str, ...] 
     """What is decided once every agent has kept the stacks that it was asked for."""
     first = decided(*reports, of=of, free=free)
     assert (first.reason, first.status.attempt) == (Reason.STALLED, 1)
-    assert {directive.evidence for directive in first.directives.values()} == {1}
-    kept = [changed(one, evidence=Evidence(attempt=1, number=1, place="s3://b/stacks.json")) for one in reports]
+    assert {directive.diagnostics_request_id for directive in first.directives.values()} == {1}
+    kept = [changed(one, diagnostics=Diagnostics(attempt=1, request_id=1, uri="s3://b/stacks.json")) for one in reports]
     second = decided(*kept, of=replace(of or job(), status=first.status), free=free)
-    assert second.status.last_failure is None or second.status.last_failure.evidence == "s3://b/stacks.json"
+    assert second.status.last_failure is None or second.status.last_failure.diagnostics_uri == "s3://b/stacks.json"
     return second
 
 
@@ -93,7 +95,7 @@ def test_after_others_a_new_process_can(xid: int) -> None:
             "GPU 0 has lost a part; reset the GPU (nvidia-smi -r) when the job is over",
         ),
         (
-            GpuFault(gpu=0, silent=True),
+            GpuFault(gpu=0, unresponsive=True),
             29.0,
             "NVIDIA's driver does not answer; reboot the node if that lasts (pod tiny-1-1",
         ),
@@ -108,20 +110,20 @@ def test_ranks_that_move_are_left_alone(fault: GpuFault, unmoved_seconds: float,
 
 def test_a_driver_that_is_busy_at_times_says_nothing_new_of_a_worn_gpu() -> None:
     worn = GpuFault(gpu=0, recovery=4)
-    busy = trains(1, gpu_faults=(worn, GpuFault(gpu=0, silent=True)))
+    busy = trains(1, gpu_faults=(worn, GpuFault(gpu=0, unresponsive=True)))
     assert told(decided(trains(0), beside(worn, 1.0))) == told(decided(trains(0), busy))
 
 
 def test_who_stands_still_beside_a_broken_gpu_goes_to_another_node_at_once() -> None:
     plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0), free=("node2",))
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
-    assert [one.node for one in plan.status.avoided] == ["node1"]
+    assert [one.node for one in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith("(slot 1, pod tiny-1-1, node node1); its pods go to another node")
 
 
 def test_a_script_that_only_prints_stands_still_when_no_rank_does() -> None:
     def silent_for(*seconds: float) -> tuple[Report, Report]:
-        broken, other = ((RankState(rank=rank, silent_seconds=since),) for rank, since in enumerate(seconds))
+        broken, other = ((RankState(rank=rank, no_output_seconds=since),) for rank, since in enumerate(seconds))
         return trains(0, ranks=broken, gpu_faults=(UNCONTAINED,)), trains(1, ranks=other)
 
     script = job(status(), command=("python", "train.py"))
@@ -130,43 +132,45 @@ def test_a_script_that_only_prints_stands_still_when_no_rank_does() -> None:
 
 
 def test_a_rank_that_is_done_does_not_stand_still() -> None:
-    done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, unmoved_seconds=60.0)
+    done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, stalled_seconds=60.0)
     assert decided(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
 
 
 def test_without_another_node_the_ranks_are_started_where_they_were() -> None:
     plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0))
-    assert (plan.reason, plan.status.avoided) == (Reason.GPU_FAULT, ())
+    assert (plan.reason, plan.status.excluded_nodes) == (Reason.GPU_FAULT, ())
 
 
 def test_no_rank_is_started_beside_a_broken_gpu() -> None:
     """Where no node is free the job waits for one, or for the GPU."""
     wants_reset = GpuFault(gpu=3, recovery=1)
-    reports = [quiet(slot, 2, held=(checkpoint(16),), run=run_state(2) if slot == 0 else None) for slot in (0, 1)]
+    reports = [
+        quiet(slot, 2, local_checkpoints=(checkpoint(16),), run=run_state(2) if slot == 0 else None) for slot in (0, 1)
+    ]
     broken = changed(reports[1], gpu_faults=(wants_reset,))
     waits = decided(reports[0], broken, of=job(restarting()))
-    assert (waits.reason, waits.status.state, waits.status.released) == (Reason.GPU_FAULT, State.RESTARTING, False)
+    assert (waits.reason, waits.status.state, waits.status.ranks_started) == (Reason.GPU_FAULT, State.RESTARTING, False)
     assert waits.message == (
         "GPU 3 is broken: its driver says so; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1); no other node"
         " is free: the job goes on by itself when the GPU is well, or one is"
     )
     waiting = job(waits.status)
     leaves = decided(reports[0], broken, of=waiting, free=("node2",))
-    assert [one.node for one in leaves.status.avoided] == ["node1"]
+    assert [one.node for one in leaves.status.excluded_nodes] == ["node1"]
     assert decided(reports[0], broken, of=job(leaves.status), free=("node2",)).reason is Reason.SAVING_CHECKPOINT
-    assert decided(*reports, of=waiting).status.released, "it was reset"
+    assert decided(*reports, of=waiting).status.ranks_started, "it was reset"
 
 
 @pytest.mark.parametrize(("minutes", "leaves"), [(9, False), (10, True)])
 def test_a_node_that_was_left_in_vain_is_left_again_after_ten_minutes(minutes: int, leaves: bool) -> None:
     """No node had room for its pod then. The GPU is broken still, and one may be free since."""
     until = timestamp(NOW + timedelta(seconds=AVOIDED_SECONDS, minutes=-minutes))
-    last_choice = AvoidedNode(
-        node="node1", reason=ExclusionReason.GPU_FAULT, why="a GPU was broken", until=until, required=False
+    last_choice = ExcludedNode(
+        node="node1", reason=ExclusionReason.GPU_FAULT, message="a GPU was broken", until=until, required=False
     )
     reports = quiet(0, 2), quiet(1, 2, gpu_faults=(GpuFault(gpu=3, recovery=1),))
-    plan = decided(*reports, of=job(restarting(avoided=(last_choice,))), free=("node2",))
-    assert [one.required for one in plan.status.avoided] == [leaves]
+    plan = decided(*reports, of=job(restarting(excluded_nodes=(last_choice,))), free=("node2",))
+    assert [one.required for one in plan.status.excluded_nodes] == [leaves]
 
 
 @pytest.mark.parametrize(("fault", "reason", "slot"), [(UNCONTAINED, "GpuFault", 1), (ILLEGAL_ACCESS, "RankFailed", 0)])

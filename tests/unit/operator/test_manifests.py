@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import SPARE
-from ciuic_api.status.job import AvoidedNode, ExclusionReason
+from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire import agent_config
 from ciuic_operator.core.model import Job
 from ciuic_operator.pods.builder import Platform, memory_tier_bytes, memory_tier_problem, rank_pod
@@ -234,14 +234,16 @@ def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
 
 def test_nodes_with_failures_are_kept_off_and_later_the_last_choice() -> None:
     def affinity(required: bool, **fields: Any) -> dict[str, Any]:
-        failed = AvoidedNode(
+        failed = ExcludedNode(
             reason=ExclusionReason.REPEATED_FAILURES,
             node="node8",
-            why="",
+            message="",
             until="2026-12-01T12:00:00Z",
             required=required,
         )
-        body = rank_pod(replace(job(status(avoided=(failed,)), **fields), avoid_nodes=("node7",)), 0, 0, PLATFORM)
+        body = rank_pod(
+            replace(job(status(excluded_nodes=(failed,)), **fields), avoid_nodes=("node7",)), 0, 0, PLATFORM
+        )
         found: dict[str, Any] = body["spec"]["affinity"]["nodeAffinity"]
         return found | {"told": body["metadata"]["annotations"]["ciuic.io/avoid-nodes"]}
 

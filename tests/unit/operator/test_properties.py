@@ -25,7 +25,7 @@ from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
 from ciuic_operator.agent_server.server import relevant
 from ciuic_operator.alerts.formats import FORMATS
-from ciuic_operator.alerts.triggers import raised
+from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.core.model import World
 from ciuic_operator.pods.builder import rank_pod
@@ -71,7 +71,7 @@ def reconcile_repeatedly(current: World) -> None:
             messages.decode_directive(messages.encode(directive))
         status = JobStatus.model_validate_json(json.dumps(plan.status.to_json(), allow_nan=False))
         job = replace(current.job, status=status)
-        for alert in raised(job, current.job.status, current.now):
+        for alert in detect_alerts(job, current.job.status, current.now):
             for receiver_type in FORMATS:
                 compose(receiver_type, message(alert, language="en"))
                 compose(receiver_type, message(alert, language="zh"))

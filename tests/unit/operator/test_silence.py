@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CheckpointSeen, Failure
-from ciuic_api.wire.messages import Listener, LogSeen, NeighbourSeen, Tier, UploadState
+from ciuic_api.status.job import Failure, ObservedCheckpoint
+from ciuic_api.wire.messages import Listener, LogObservation, PeerHealth, Tier, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeletePod, Node, World
 from ciuic_operator.core.status import timestamp
@@ -18,15 +18,15 @@ from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
 from tests.support.builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 
 
-def hears(*pairs: tuple[int, float]) -> tuple[NeighbourSeen, ...]:
-    return tuple(NeighbourSeen(incarnation=number, silent_seconds=seconds) for number, seconds in pairs)
+def hears(*pairs: tuple[int, float]) -> tuple[PeerHealth, ...]:
+    return tuple(PeerHealth(incarnation=number, unreachable_seconds=seconds) for number, seconds in pairs)
 
 
 def ring_of(nodes: int, silent: dict[int, float], missed: dict[int, float], of: Any = None, **fields: Any) -> World:
     """`silent`: seconds since the operator heard a slot; `missed`: for how long each living neighbour has asked it in vain."""
     pods = tuple(pod(slot) for slot in range(nodes))
     reports = {
-        slot: trains(slot, neighbours=hears(*((other, missed.get(other, 0.0)) for other in ring(slot, nodes))))
+        slot: trains(slot, peers=hears(*((other, missed.get(other, 0.0)) for other in ring(slot, nodes))))
         for slot in range(nodes)
     }
     seen = world(of or job(status(), nodes=nodes), pods, reports, **fields)
@@ -97,7 +97,7 @@ def test_cut_off_from_each_other(why: str, of: World, found: Cut | None) -> None
 
 def test_one_neighbour_that_hears_it_is_enough() -> None:
     of = ring_of(3, {1: 60.0}, {1: 60.0})
-    hearing = trains(2, neighbours=hears((1, 0.0), (0, 0.0)))
+    hearing = trains(2, peers=hears((1, 0.0), (0, 0.0)))
     of = replace(of, agents={**of.agents, "pod-2-2": replace(of.agents["pod-2-2"], report=hearing)})
     assert lost_pods(of) == ()
 
@@ -153,12 +153,12 @@ def test_a_pod_that_is_lost_before_ranks_run_is_not_made_anew_on_its_node() -> N
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
     of = ring_of(2, {1: 11.0}, {1: 11.0}, of=job(restarting()), free_nodes={"free": nodes["free"]})
     plan = planner.plan(replace(of, nodes=nodes))
-    assert plan.reason is Reason.POD_LOST and [one.node for one in plan.status.avoided] == ["node1"]
+    assert plan.reason is Reason.POD_LOST and [one.node for one in plan.status.excluded_nodes] == ["node1"]
 
 
 def test_a_line_that_a_peer_prints_for_a_lost_pod_ends_no_job() -> None:
     rule = {"name": "nccl", "pattern": "NCCL error", "action": "Fail"}
-    line = LogSeen(
+    line = LogObservation(
         name="nccl", pattern="NCCL error", watched_seconds=900.0, seen_seconds_ago=0.3, first_seconds_ago=0.3
     )
     of = ring_of(2, {1: 3.0}, {1: 3.0}, of=replace(job(status()), spec=spec(watchdog={"logRules": [rule]})))
@@ -173,12 +173,12 @@ def test_the_attempt_ends_then_the_pod_goes_to_another_node() -> None:
     node = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "spare")}
     of = replace(ring_of(2, {1: 12.0}, {1: 11.0}), nodes=node, free_nodes={"spare": node["spare"]})
     plan = planner.plan(of)
-    assert (plan.reason, plan.status.attempt, plan.status.released) == (Reason.POD_LOST, 2, False)
+    assert (plan.reason, plan.status.attempt, plan.status.ranks_started) == (Reason.POD_LOST, 2, False)
     assert plan.message == (
         "pod tiny-1-1 (slot 1, node node1) was heard neither by the operator nor by its neighbours for 11 s;"
         " the new one goes to another node"
     )
-    assert [one.node for one in plan.status.avoided] == ["node1"]
+    assert [one.node for one in plan.status.excluded_nodes] == ["node1"]
     assert plan.status.restarts.disruption == 1 and plan.status.budget is None
     assert not [one for one in plan.actions if isinstance(one, DeletePod)], "not before the attempt's number is written"
     after = planner.plan(of.with_status(plan.status))
@@ -191,7 +191,7 @@ def test_a_node_whose_other_pods_are_heard_is_not_left() -> None:
     node = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "spare")}
     of = replace(ring_of(2, {1: 12.0}, {1: 11.0}), nodes=node, free_nodes={"spare": node["spare"]})
     plan = planner.plan(replace(of, pods=(pod(0), pod(1, node="node0"))))
-    assert plan.reason is Reason.POD_LOST and plan.status.avoided == ()
+    assert plan.reason is Reason.POD_LOST and plan.status.excluded_nodes == ()
 
 
 @pytest.mark.parametrize(("unheard", "looked"), [(5.0, False), (7.0, True)])
@@ -209,7 +209,7 @@ def test_ranks_that_fail_beside_a_pod_that_fades_are_not_the_cause(
 ) -> None:
     """Peers of a lost pod fail within seconds: with them less silence is enough than beside ranks that wait."""
     of = ring_of(2, {1: unheard}, {1: missed})
-    failed = replace(of.agents["pod-0-0"], report=ended(0, 1, neighbours=hears((1, missed))))
+    failed = replace(of.agents["pod-0-0"], report=ended(0, 1, peers=hears((1, missed))))
     fading = of.agents["pod-1-1"]
     plan = planner.plan(replace(of, agents={"pod-0-0": failed, "pod-1-1": fading}))
     assert (plan.status.attempt, plan.reason) == (attempt, reason)
@@ -224,10 +224,10 @@ def test_neighbours_are_told_of_each_other() -> None:
     listeners = {slot: Listener(address=f"10.0.0.{slot}:1", certificate="aa") for slot in range(3)}
     reports = {slot: quiet(slot, 2, listener=listeners[slot]) for slot in range(3)}
     of = world(job(restarting(), nodes=3), tuple(pod(slot) for slot in range(3)), reports)
-    told = planner.plan(of).directives["pod-0-0"].neighbours
+    told = planner.plan(of).directives["pod-0-0"].peers
     assert [(one.slot, one.incarnation, one.listener) for one in told] == [(1, 1, listeners[1]), (2, 2, listeners[2])]
     unheard = replace(of, agents={uid: agent for uid, agent in of.agents.items() if uid != "pod-1-1"})
-    assert planner.plan(unheard).directives["pod-0-0"].neighbours[0].listener is None
+    assert planner.plan(unheard).directives["pod-0-0"].peers[0].listener is None
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3])
@@ -235,8 +235,8 @@ def test_pods_from_before_a_job_became_smaller_are_told_to_wait_alone(nodes: int
     pods = tuple(pod(slot) for slot in range(5))
     of = world(job(restarting(), nodes=nodes), pods, {slot: quiet(slot, 2) for slot in range(5)})
     told = planner.plan(of).directives
-    assert {one.slot for one in told["pod-0-0"].neighbours} == set(ring(0, nodes))
-    assert told["pod-4-4"].neighbours == ()
+    assert {one.slot for one in told["pod-0-0"].peers} == set(ring(0, nodes))
+    assert told["pod-4-4"].peers == ()
 
 
 def test_the_ring() -> None:
@@ -265,10 +265,10 @@ def test_a_pod_that_the_operator_alone_does_not_hear_is_waited_for(
     found = status(
         State.RESTARTING,
         2,
-        released=False,
+        ranks_started=False,
         state_since="2026-11-29T00:00:00Z",
         last_failure=Failure(reason="RankKilled", message="", at=failed_at),
-        last_committed=CheckpointSeen(step=10, attempt=1, tier=Tier.S3, at=failed_at) if committed else None,
+        last_committed=ObservedCheckpoint(step=10, attempt=1, tier=Tier.S3, at=failed_at) if committed else None,
     )
     of = ring_of(3, {1: unheard}, {}, job(found, nodes=3))
     upload = UploadState(failing_seconds=uploads_fail_for)

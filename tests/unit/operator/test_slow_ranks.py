@@ -18,7 +18,8 @@ def working(slot: int, *seconds: float, load: float = 0.5) -> Report:
     """With one rank for each."""
     first = slot * len(seconds)
     ranks = tuple(
-        RankState(rank=first + index, phase=Phase.STEP, step=17, work_seconds=one) for index, one in enumerate(seconds)
+        RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=one)
+        for index, one in enumerate(seconds)
     )
     return trains(slot, ranks=ranks, load=load)
 

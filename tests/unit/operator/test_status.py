@@ -9,10 +9,10 @@ from pydantic import ValidationError
 from ciuic_api.codegen.crd import model_schema
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import QUARANTINE_KEPT, Condition, Quarantined, RestartCounts
-from ciuic_api.wire.messages import Evidence
+from ciuic_api.status.job import MAX_QUARANTINED, Condition, Quarantined, RestartCounts
+from ciuic_api.wire.messages import Diagnostics
 from ciuic_operator import planner
-from ciuic_operator.alerts.triggers import raised
+from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.core.status import changed
 from ciuic_operator.core.status_limits import fit_to_schema
 from tests.support.builders import (
@@ -49,7 +49,7 @@ def test_unknown_reasons_do_not_crash_the_planner_or_alerts() -> None:
         for known in (row.world.job.status, planner.plan(row.world).status):
             before = rename_reasons(known)
             after = planner.plan(row.world.with_status(before)).status
-            list(raised(replace(row.world.job, status=after), before, NOW))
+            list(detect_alerts(replace(row.world.job, status=after), before, NOW))
             assert after.attempt >= before.attempt, row.name
 
 
@@ -75,27 +75,27 @@ def test_admitted_condition_follows_the_current_refusal(suspend: bool) -> None:
     current = JobStatus()
     for problem in ((Reason.MEMORY_TIER_TOO_SMALL, "a"), (Reason.INVALID_SPEC, "b"), (Reason.INVALID_SPEC, "c")):
         current = planner.plan(world(job(current, problems=(problem,), runPolicy={"suspend": suspend}))).status
-        admitted = get_condition(current, ConditionKind.ADMITTED)
+        admitted = get_condition(current, ConditionKind.SPEC_VALID)
         assert (admitted.status, admitted.reason, admitted.message) == ("False", *problem)
     corrected = planner.plan(world(job(current))).status
-    assert get_condition(corrected, ConditionKind.ADMITTED).status == "True"
+    assert get_condition(corrected, ConditionKind.SPEC_VALID).status == "True"
     assert get_condition(corrected, ConditionKind.RUNNING).reason == corrected.reason
 
 
 def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
     text = "x" * 5000
     failure = AgentFailure(reason="RankExited", message=text, cause=text, fingerprint=text)
-    dead = ended(1, 1, step=2**64 - 1, failure=failure, evidence=Evidence(attempt=1, place=text))
+    dead = ended(1, 1, step=2**64 - 1, failure=failure, diagnostics=Diagnostics(attempt=1, uri=text))
     current = status()
     for _ in range(2):  # The location of the diagnostics is recorded in the second pass.
         current = planner.plan(world(job(current), PODS, {0: trains(0), 1: dead})).status
         jsonschema.validate(current.to_json(), model_schema(JobStatus))
     assert current.highest_step == 2**63 - 1
-    assert current.last_failure is not None and current.last_failure.evidence == text[:1280]
+    assert current.last_failure is not None and current.last_failure.diagnostics_uri == text[:1280]
 
 
 def test_oversized_list_keeps_its_newest_entries() -> None:
-    entries = tuple(Quarantined(step=step, attempt=1, why="") for step in range(QUARANTINE_KEPT + 1))
+    entries = tuple(Quarantined(step=step, attempt=1, message="") for step in range(MAX_QUARANTINED + 1))
     assert fit_to_schema(JobStatus(quarantined=entries)).quarantined == entries[1:]
 
 
@@ -106,12 +106,12 @@ def test_mistyped_nested_update_is_rejected(update: dict[str, object]) -> None:
 
 
 def test_highest_step_goes_back_to_the_restored_checkpoint() -> None:
-    reports = {slot: quiet(slot, 2, held=(checkpoint(10),)) for slot in (0, 1)}
+    reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)}
     after = planner.plan(world(job(restarting(highest_step=50)), PODS, reports)).status
-    assert after.released and after.highest_step == 10
+    assert after.ranks_started and after.highest_step == 10
 
 
 def test_inherited_checkpoint_does_not_disable_the_startup_deadline() -> None:
-    pending = status(State.PENDING, released=False, last_committed=committed(10))
+    pending = status(State.PENDING, ranks_started=False, last_committed=committed(10))
     plan = planner.plan(world(job(pending, runPolicy={"startupDeadlineSeconds": 60})))
-    assert plan.reason is Reason.STARTUP_DEADLINE
+    assert plan.reason is Reason.STARTUP_DEADLINE_EXCEEDED

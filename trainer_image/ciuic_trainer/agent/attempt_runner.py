@@ -113,8 +113,8 @@ class AttemptRunner:
         directive, attempt = self._pod.directive, self._pod.local.attempt
         if directive is None or directive.attempt != attempt or not self.ranks.processes.members:
             return
-        if directive.evidence:
-            self.diagnostics.ask(attempt, directive.evidence, directive.slot, self.ranks.subjects)
+        if directive.diagnostics_request_id:
+            self.diagnostics.ask(attempt, directive.diagnostics_request_id, directive.slot, self.ranks.subjects)
         if directive.finish or directive.stop:
             return  # the ranks are killed on purpose, which must not hide the diagnostics of an earlier stall
         if self.find_failure(time.monotonic()) is not None:

@@ -59,7 +59,7 @@ class CheckpointCoordinator:
         if changed:
             self._scan_requested.set()
         self.replicator.hear(directive)
-        self.peers.know(directive.neighbours)
+        self.peers.know(directive.peers)
         is_current = directive.attempt == self._pod.local.attempt
         if is_current:
             self.scanner.directive = directive
@@ -168,4 +168,4 @@ def _open_store(pod: PodState) -> tuple[RunStore | None, str]:
         store = Store(config)
     except Refused as error:
         return None, str(error)
-    return RunStore(store, config.prefix, world_size=pod.launch.world_size, contract=pod.config.contract), ""
+    return RunStore(store, config.prefix, world_size=pod.launch.world_size, contract=pod.config.compatibility_key), ""

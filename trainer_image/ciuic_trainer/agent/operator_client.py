@@ -116,7 +116,7 @@ class HubClient:
         async with aiohttp.ClientSession(raise_for_status=_with_sentence) as session:
             async with asyncio.timeout(CONNECT_SECONDS):
                 socket = await session.ws_connect(
-                    self._config.hub_url,
+                    self._config.server_url,
                     headers=self._headers(),
                     ssl=self._trust(),
                     max_msg_size=MAX_REPORT_BYTES,
@@ -149,7 +149,7 @@ class HubClient:
         }
 
     def _trust(self) -> ssl.SSLContext | bool:
-        pem = self._config.hub_ca_pem
+        pem = self._config.server_ca_pem
         return ssl.create_default_context(cadata=pem) if pem else True
 
     async def _speak(self, socket: aiohttp.ClientWebSocketResponse) -> None:

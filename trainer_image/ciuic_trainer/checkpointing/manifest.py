@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, on_lineage
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 
 from .shard_format import ShardFormatError, convert_strictly, head
 
@@ -83,7 +83,7 @@ def merged(recorded: Iterable[Attempt], told: Iterable[Attempt]) -> list[Attempt
 def in_order_of_use(found: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
     """Those on the lineage of `tip`, newest first, then the others, newest first."""
     everything = sorted(found, reverse=True)
-    mine = on_lineage(everything, tip, attempts)
+    mine = filter_by_lineage(everything, tip, attempts)
     return [*mine, *(checkpoint for checkpoint in everything if checkpoint not in set(mine))]
 
 

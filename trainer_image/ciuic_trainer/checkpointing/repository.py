@@ -18,8 +18,8 @@ from typing import TypeVar
 import msgspec
 
 from ciuic_api.training.compatibility import difference
-from ciuic_api.wire.lineage import Attempt, CheckpointId, chain, on_lineage
-from ciuic_api.wire.messages import Keep, Owner
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, trace_lineage
+from ciuic_api.wire.messages import Owner, RetentionPolicy
 from ciuic_trainer.storage.s3 import Exists, Listed, Missing, Refused, Store, Unreachable, patiently
 
 from .manifest import Damaged, Manifest, ShardRecord, UnsupportedVersion, merged, read_manifest
@@ -189,7 +189,7 @@ class RunStore:
 
     def record(self, attempt: int, lineage: Sequence[Attempt]) -> None:
         """It, and those that led to it."""
-        for link in chain(attempt, lineage):
+        for link in trace_lineage(attempt, lineage):
             try:
                 self.put_attempt(link)
             except Exists:  # the operator joins links of an old ancestor where there are too many
@@ -244,13 +244,13 @@ class RunStore:
     # --- deleting: the manifest first, then the shards ------------------------------------------------------------
 
     def retain(
-        self, tip: int, lineage: Sequence[Attempt], keep: Keep, may_delete: Callable[[], bool]
+        self, tip: int, lineage: Sequence[Attempt], keep: RetentionPolicy, may_delete: Callable[[], bool]
     ) -> Iterator[CheckpointId]:
         """Delete what is on the lineage and need not be kept, and what such a deletion left that was interrupted: one, and what
         it was, each time that the next is asked for."""
         attempts, manifests = merged(self.attempts(), lineage), self.checkpoints()
         left = find_incomplete(self._with_shards(), manifests, tip, attempts, keep)
-        best = self._best(on_lineage(manifests, tip, attempts))
+        best = self._best(filter_by_lineage(manifests, tip, attempts))
         for checkpoint in [*left, *find_expired(manifests, tip, attempts, keep, best)]:
             if self._delete(checkpoint, may_delete):
                 yield checkpoint

@@ -5,8 +5,8 @@ In all functions, `tip` is the attempt whose lineage is current and `attempts` a
 
 from collections.abc import Iterable, Sequence
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, chain, counts, on_lineage
-from ciuic_api.wire.messages import Keep
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, is_on_lineage, trace_lineage
+from ciuic_api.wire.messages import RetentionPolicy
 
 MIN_RECENT_CHECKPOINTS = 2
 """At least this many are retained, so that a fallback exists if the newest checkpoint is damaged."""
@@ -16,14 +16,14 @@ def find_expired(
     committed: Iterable[CheckpointId],
     tip: int,
     attempts: Sequence[Attempt],
-    keep: Keep,
+    keep: RetentionPolicy,
     best: CheckpointId | None = None,
 ) -> list[CheckpointId]:
     """Return the checkpoints on the lineage that `keep` no longer retains, oldest first.
 
     The best checkpoint and those that an attempt was restored from never expire.
     """
-    newest_first = on_lineage(committed, tip, attempts)
+    newest_first = filter_by_lineage(committed, tip, attempts)
     retained = {best, *(attempt.restored for attempt in attempts), *_find_milestones(newest_first, keep.every_steps)}
     older = newest_first[_count_recent(keep) :]
     return [checkpoint for checkpoint in reversed(older) if checkpoint not in retained]
@@ -34,14 +34,14 @@ def find_incomplete(
     committed: Iterable[CheckpointId],
     tip: int,
     attempts: Sequence[Attempt],
-    keep: Keep,
+    keep: RetentionPolicy,
 ) -> list[CheckpointId]:
     """Return old checkpoints on the lineage that have shards but no manifest, oldest first.
 
     An interrupted upload or deletion leaves these behind. Recent ones are excluded because they may still be committed.
     """
-    uncommitted = on_lineage(set(with_shards).difference(committed), tip, attempts)
-    recent = on_lineage(committed, tip, attempts)[: _count_recent(keep)]
+    uncommitted = filter_by_lineage(set(with_shards).difference(committed), tip, attempts)
+    recent = filter_by_lineage(committed, tip, attempts)[: _count_recent(keep)]
     return [checkpoint for checkpoint in reversed(uncommitted) if recent and checkpoint < min(recent)]
 
 
@@ -50,18 +50,18 @@ def find_abandoned(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequ
 
     The result is empty if a link of the lineage is missing, because an ancestor could then look abandoned.
     """
-    links = chain(tip, attempts)
+    links = trace_lineage(tip, attempts)
     if not links or links[0].restored is not None:
         return []
     restored = {attempt.restored for attempt in attempts}
     return sorted(
         checkpoint
         for checkpoint in checkpoints
-        if checkpoint.attempt < tip and checkpoint not in restored and not counts(checkpoint, tip, attempts)
+        if checkpoint.attempt < tip and checkpoint not in restored and not is_on_lineage(checkpoint, tip, attempts)
     )
 
 
-def _count_recent(keep: Keep) -> int:
+def _count_recent(keep: RetentionPolicy) -> int:
     return max(keep.last, MIN_RECENT_CHECKPOINTS)
 
 

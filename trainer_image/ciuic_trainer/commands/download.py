@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 from tqdm import tqdm
 
-from ciuic_api.wire.lineage import CheckpointId, on_lineage
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_trainer.checkpointing.manifest import Damaged, Manifest
 from ciuic_trainer.checkpointing.repository import RunStore
 from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly
@@ -24,7 +24,7 @@ def chosen(run: RunStore, wanted: CheckpointId | None) -> Manifest:
     if wanted is None:
         attempts = run.attempts()
         tip = max((attempt.attempt for attempt in attempts), default=0)
-        wanted = next(iter(on_lineage(found, tip, attempts)), None)
+        wanted = next(iter(filter_by_lineage(found, tip, attempts)), None)
     if wanted is None:
         raise ExportError(
             "there is no checkpoint below this path, which is <checkpoint.path>/<namespace>/<job>, or"

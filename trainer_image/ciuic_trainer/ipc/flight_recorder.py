@@ -104,7 +104,7 @@ def _collective(entry: _Entry) -> Collective:
         group=f"{backend}:{entry.process_group[0]}",
         number=entry.collective_seq_id,
         operation=operation,
-        over=entry.retired,
+        completed=entry.retired,
     )
 
 
@@ -115,7 +115,7 @@ def telling(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
         groups.setdefault(call.group, []).append(call)
     told: list[Collective] = []
     for group in groups.values():
-        waits = next((call for call in group if not call.over), None)
+        waits = next((call for call in group if not call.completed), None)
         told += [call for call in group if call is waits or call in group[-NEWEST:]]
     return tuple(told[-MOST_TOLD // ranks :])
 

@@ -7,7 +7,7 @@ What is decided, guards.py decides.
 import torch
 import torch.distributed
 
-from ciuic_api.wire.messages import RemarkReason, Rollback
+from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.ipc.messages import Record, Sender
 from ciuic_trainer.train.base.errors import DivergedError, TrainerError
 from ciuic_trainer.train.checkpoints.state import TrainState
@@ -93,7 +93,7 @@ class Watch:
         most = max(BLACKLIST_LIMIT, BAD_MICRO_BATCHES * max(self._stepper.shares))  # a bad sample takes others with it
         if len(state.blacklist) > most:
             why = f"step {train.step}: more than {most} samples make losses that are not finite; look at the data"
-            raise DivergedError(why, Rollback(why=why))
+            raise DivergedError(why, Rollback(message=why))
         return state
 
     def _diverged(self, train: TrainState, why: str, since: Start) -> DivergedError:
@@ -133,7 +133,7 @@ class Watch:
             blacklisted=bad_samples,
         )
         self._say(
-            RemarkReason.STEP_SKIPPED,
+            WarningReason.STEP_SKIPPED,
             f"step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
             f" {result.gradient_norm:.6g}"
             + (f", first bad value in {where}" if where else "")
@@ -144,7 +144,7 @@ class Watch:
         self._log.record("guard-rate", step=step, factor=now)
         if now < before:
             self._say(
-                RemarkReason.LEARNING_RATE_LOWERED,
+                WarningReason.LEARNING_RATE_LOWERED,
                 f"step {step}: bad steps repeat, the learning rate is now {now:g} of the plan",
             )
         else:

@@ -20,7 +20,7 @@ from ciuic_api.training.compatibility import contract
 from ciuic_api.training.memory_estimate import estimate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
-from ciuic_api.wire.messages import RemarkReason
+from ciuic_api.wire.messages import WarningReason
 from ciuic_trainer.checkpointing.shard_format import RunMetadata
 from ciuic_trainer.ipc.messages import Record, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
@@ -354,7 +354,7 @@ class Trainer:
         if profile is not None and profile.from_step <= step:
             self.log.say(f"no profile: training.profile.fromStep is {profile.from_step}, and step {step} is done")
         for message in self.precision.remarks:
-            self._warn(RemarkReason.PRECISION_UNAVAILABLE, message)
+            self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
 
     def _report_step(self, result: StepResult, rates: Rates, seconds: float) -> None:
         step, count = self.state.step, len(result.micro_losses)

@@ -9,19 +9,19 @@ from ciuic_operator.alerts.redaction import Secrets
 from ciuic_operator.core.receivers import ReceiverType
 
 from . import alertmanager, dingtalk, feishu, slack, webhook, wecom
-from .http import Answer, Outgoing, Verdict
+from .http import DeliveryResult, Request, Response
 
 
 class Format(NamedTuple):
-    compose: Callable[[Message, Secrets, datetime], Outgoing]
-    judge: Callable[[Answer], Verdict]
+    build_request: Callable[[Message, Secrets, datetime], Request]
+    check_response: Callable[[Response], DeliveryResult]
 
 
 FORMATS = {
-    ReceiverType.WECOM: Format(wecom.compose, wecom.judge),
-    ReceiverType.DINGTALK: Format(dingtalk.compose, dingtalk.judge),
-    ReceiverType.FEISHU: Format(feishu.compose, feishu.judge),
-    ReceiverType.SLACK: Format(slack.compose, slack.judge),
-    ReceiverType.WEBHOOK: Format(webhook.compose, webhook.judge),
-    ReceiverType.ALERTMANAGER: Format(alertmanager.compose, alertmanager.judge),
+    ReceiverType.WECOM: Format(wecom.build_request, wecom.check_response),
+    ReceiverType.DINGTALK: Format(dingtalk.build_request, dingtalk.check_response),
+    ReceiverType.FEISHU: Format(feishu.build_request, feishu.check_response),
+    ReceiverType.SLACK: Format(slack.build_request, slack.check_response),
+    ReceiverType.WEBHOOK: Format(webhook.build_request, webhook.check_response),
+    ReceiverType.ALERTMANAGER: Format(alertmanager.build_request, alertmanager.check_response),
 }

@@ -7,56 +7,56 @@ from urllib.parse import urlsplit, urlunsplit
 
 from ciuic_operator.alerts.model import Alert, Message, Severity
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import told
+from ciuic_operator.alerts.render import render_alert
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_status
-from .truncation import WORDS, plain
+from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .truncation import LOCALES, escape_markdown
 
 PATH = "/api/v2/alerts"
-UNTIL_OVER = timedelta(hours=24)
+RESOLVABLE_LIFETIME = timedelta(hours=24)
 """Nobody sends an alert again, so each says itself how long it stands. One whose end is told stands until then."""
-STANDS = {Severity.WARNING: timedelta(hours=1), Severity.INFO: timedelta(minutes=15)}
+ONE_SHOT_LIFETIMES = {Severity.WARNING: timedelta(hours=1), Severity.INFO: timedelta(minutes=15)}
 """All others: longer than the five minutes between two messages about one group of alerts, or nobody would hear of some."""
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    body = [_one(alert, message.language, now) for alert in message.alerts]
-    return Outgoing(url=address(secrets.url), body=as_json(body))
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    body = [_serialize_alert(alert, message.language, now) for alert in message.alerts]
+    return Request(url=build_api_url(secrets.url), body=encode_json(body))
 
 
-def address(url: str) -> str:
+def build_api_url(url: str) -> str:
     """The path of the API may be given or left out, below whatever prefix Alertmanager is served."""
     parts = urlsplit(url)
     path = parts.path.rstrip("/")
     return urlunsplit(parts._replace(path=path if path.endswith(PATH) else path + PATH))
 
 
-def _one(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
+def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
     """What is sent late still stands for its time."""
-    words = WORDS[language]
-    text = told(alert, words)
+    locale = LOCALES[language]
+    text = render_alert(alert, locale)
     annotations = {"summary": text.headline, "description": alert.message, "reason": alert.reason}
     annotations |= {"details": "; ".join(f"{label}: {line}" for label, line in text.lines)}
     # Alertmanager templates copy annotations into chat messages without escaping them.
-    annotations = {name: plain(value) for name, value in annotations.items()}
+    annotations = {name: escape_markdown(value) for name, value in annotations.items()}
     _, annotations["first"], annotations["next"] = text.next or ("", "", "")
-    begun = replace(alert, over=False)
+    firing = replace(alert, resolved=False)
     labels = {
         "alertname": f"DeepSeekJob{alert.kind}",
         "namespace": alert.namespace,
         # `job` means the scrape job there.
         "deepseekjob": alert.job,
-        "severity": str(begun.severity),
+        "severity": str(firing.severity),
     }
-    stands = UNTIL_OVER if alert.kind in words.over else STANDS[alert.severity]
-    stamp = "%Y-%m-%dT%H:%M:%SZ"
+    lifetime = RESOLVABLE_LIFETIME if alert.kind in locale.resolved_headlines else ONE_SHOT_LIFETIMES[alert.severity]
+    time_format = "%Y-%m-%dT%H:%M:%SZ"
     return {
         "labels": labels,
         "annotations": {name: text for name, text in annotations.items() if text},
-        "startsAt": alert.at.strftime(stamp),
-        "endsAt": (alert.at if alert.over else max(alert.at, now) + stands).strftime(stamp),
+        "startsAt": alert.at.strftime(time_format),
+        "endsAt": (alert.at if alert.resolved else max(alert.at, now) + lifetime).strftime(time_format),
     }
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_status(answer)
+def check_response(response: Response) -> DeliveryResult:
+    return check_http_status(response)

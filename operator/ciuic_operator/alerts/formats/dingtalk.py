@@ -8,29 +8,29 @@ from urllib.parse import urlencode
 
 from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import Told
+from ciuic_operator.alerts.render import RenderedAlert
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_code
-from .truncation import Content, as_code, fitted, plain, rows
+from .http import DeliveryResult, Request, Response, check_error_code, encode_json
+from .truncation import Content, escape_markdown, fit_message, format_code, format_rows
 
 LIMIT_BYTES = 18_000
 """The whole body may have 20,000."""
-TRY_AGAIN = frozenset({-1, 130101, 410100})
+RETRYABLE_CODES = frozenset({-1, 130101, 410100})
 """System busy, and two numbers for: more than 20 messages in a minute."""
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    content = fitted(message, lambda content: len(markdown(content).encode()), LIMIT_BYTES)
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    content = fit_message(message, lambda content: len(render_markdown(content).encode()), LIMIT_BYTES)
     # Only numbers in `at` mention anybody; what stands in the text does not.
     body = {
         "msgtype": "markdown",
-        "markdown": {"title": plain(content.title), "text": markdown(content)},
+        "markdown": {"title": escape_markdown(content.title), "text": render_markdown(content)},
         "at": {"isAtAll": False},
     }
-    return Outgoing(url=signed(secrets, now), body=as_json(body))
+    return Request(url=sign_url(secrets, now), body=encode_json(body))
 
 
-def signed(secrets: Secrets, now: datetime) -> str:
+def sign_url(secrets: Secrets, now: datetime) -> str:
     if not secrets.key:
         return secrets.url
     stamp = str(int(now.timestamp() * 1000))
@@ -39,16 +39,16 @@ def signed(secrets: Secrets, now: datetime) -> str:
     return f"{secrets.url}{'&' if '?' in secrets.url else '?'}{query}"
 
 
-def markdown(content: Content) -> str:
-    parts = [_block(one, content.then) for one in content.told]
-    parts += [plain(remark) for remark in content.remarks]
+def render_markdown(content: Content) -> str:
+    parts = [_render_block(alert, content.then) for alert in content.alerts]
+    parts += [escape_markdown(note) for note in content.notes]
     return "\n\n".join(parts)
 
 
-def _block(one: Told, then: str) -> str:
-    lines = [f"- **{label}**: {text}" for label, text in rows(one, then, plain, as_code)]
-    return "\n\n".join([f"#### {plain(one.headline)}", "\n".join(lines)]).rstrip()
+def _render_block(alert: RenderedAlert, then: str) -> str:
+    lines = [f"- **{label}**: {text}" for label, text in format_rows(alert, then, escape_markdown, format_code)]
+    return "\n\n".join([f"#### {escape_markdown(alert.headline)}", "\n".join(lines)]).rstrip()
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_code(answer, ("errcode",), TRY_AGAIN)
+def check_response(response: Response) -> DeliveryResult:
+    return check_error_code(response, ("errcode",), RETRYABLE_CODES)

@@ -12,43 +12,46 @@ from typing import Any
 from ciuic_operator.alerts.model import Message
 from ciuic_operator.alerts.redaction import Secrets
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_code
-from .truncation import Content, defang, fitted, one_line, rows
+from .http import DeliveryResult, Request, Response, check_error_code, encode_json
+from .truncation import Content, collapse_to_line, defang, fit_message, format_rows
 
 LIMIT_BYTES = 18_000
 """The whole body may have 20 KB."""
-TRY_AGAIN = frozenset({2200, 9499, 11232})
+RETRYABLE_CODES = frozenset({2200, 9499, 11232})
 """Internal error, too many requests, frequency limit (100 a minute and 5 a second; worse at full and half hours)."""
 LANGUAGES = {"en": "en_us", "zh": "zh_cn"}
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    content = fitted(message, lambda content: len(as_json(post(content))), LIMIT_BYTES)
-    body: dict[str, Any] = {"msg_type": "post", "content": {"post": {LANGUAGES[message.language]: post(content)}}}
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    content = fit_message(message, lambda content: len(encode_json(render_post(content))), LIMIT_BYTES)
+    body: dict[str, Any] = {
+        "msg_type": "post",
+        "content": {"post": {LANGUAGES[message.language]: render_post(content)}},
+    }
     if secrets.key:
         stamp = str(int(now.timestamp()))
         # Their order, not the usual one: the key signs nothing.
         digest = hmac.digest(f"{stamp}\n{secrets.key}".encode(), b"", hashlib.sha256)
         body = {"timestamp": stamp, "sign": base64.b64encode(digest).decode(), **body}
-    return Outgoing(url=secrets.url, body=as_json(body))
+    return Request(url=secrets.url, body=encode_json(body))
 
 
-def post(content: Content) -> dict[str, Any]:
+def render_post(content: Content) -> dict[str, Any]:
     lines: list[str] = []
-    alone = len(content.told) == 1
-    for one in content.told:
-        lines += [] if alone else [defang(one.headline)]
-        lines += [f"{label}: {text}" for label, text in rows(one, content.then, defang, str)]
-    lines += content.remarks
+    is_single = len(content.alerts) == 1
+    for alert in content.alerts:
+        lines += [] if is_single else [defang(alert.headline)]
+        lines += [f"{label}: {text}" for label, text in format_rows(alert, content.then, defang, str)]
+    lines += content.notes
     return {
-        "title": literal(defang(content.title)),
-        "content": [[{"tag": "text", "text": literal(line)}] for line in lines],
+        "title": escape_tags(defang(content.title)),
+        "content": [[{"tag": "text", "text": escape_tags(line)}] for line in lines],
     }
 
 
-def literal(text: str) -> str:
-    return one_line(text).replace("<", "＜")
+def escape_tags(text: str) -> str:
+    return collapse_to_line(text).replace("<", "＜")
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_code(answer, ("code", "StatusCode"), TRY_AGAIN)
+def check_response(response: Response) -> DeliveryResult:
+    return check_error_code(response, ("code", "StatusCode"), RETRYABLE_CODES)

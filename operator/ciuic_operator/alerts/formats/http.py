@@ -8,14 +8,14 @@ from typing import Any
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outgoing:
+class Request:
     url: str = field(repr=False)
     body: bytes
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class Response:
     status: int
     body: str
     retry_after_seconds: float = 0.0
@@ -23,47 +23,53 @@ class Answer:
 
 class Outcome(Enum):
     SENT = "sent"
-    LATER = "later"
-    REFUSED = "refused"
+    RETRY = "later"
+    REJECTED = "refused"
 
 
 @dataclass(frozen=True)
-class Verdict:
+class DeliveryResult:
     outcome: Outcome
-    why: str = ""
+    error: str = ""
     """With all of the answer, which may repeat secrets: they are found only where nothing is cut."""
 
 
-SENT = Verdict(Outcome.SENT)
+SENT = DeliveryResult(Outcome.SENT)
 
 
-def as_json(body: Any) -> bytes:
+def encode_json(body: Any) -> bytes:
     return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def judge_status(answer: Answer) -> Verdict:
+def check_http_status(response: Response) -> DeliveryResult:
     """By the HTTP status alone."""
-    if 200 <= answer.status < 300:
+    if 200 <= response.status < 300:
         return SENT
-    why = f"HTTP {answer.status}: {' '.join(answer.body.split())}".rstrip(": ")
-    return Verdict(Outcome.LATER if answer.status in (408, 429) or answer.status >= 500 else Outcome.REFUSED, why)
+    error = f"HTTP {response.status}: {' '.join(response.body.split())}".rstrip(": ")
+    return DeliveryResult(
+        Outcome.RETRY if response.status in (408, 429) or response.status >= 500 else Outcome.REJECTED, error
+    )
 
 
-def judge_code(answer: Answer, code_names: tuple[str, ...], try_again: frozenset[int]) -> Verdict:
+def check_error_code(
+    response: Response, code_names: tuple[str, ...], retryable_codes: frozenset[int]
+) -> DeliveryResult:
     """Chat robots answer 200 whatever happened: a number in the body says what, and 0 is well."""
-    by_status = judge_status(answer)
+    by_status = check_http_status(response)
     try:
-        body = json.loads(answer.body)
+        body = json.loads(response.body)
     except (ValueError, RecursionError):
         body = None
     code = next((body[name] for name in code_names if name in body), None) if isinstance(body, dict) else None
     if not isinstance(code, int):
         # A proxy's or login page's 200 is no proof of anything.
-        no_word = Verdict(Outcome.LATER, f"no {code_names[0]} in the answer: {' '.join(answer.body.split())}")
-        return by_status if by_status.outcome is not Outcome.SENT else no_word
+        missing_code = DeliveryResult(
+            Outcome.RETRY, f"no {code_names[0]} in the answer: {' '.join(response.body.split())}"
+        )
+        return by_status if by_status.outcome is not Outcome.SENT else missing_code
     if code == 0:
         return by_status
-    why = f"{code_names[0]} {code}: {' '.join(answer.body.split())}"
+    error = f"{code_names[0]} {code}: {' '.join(response.body.split())}"
     # Gateways before a robot answer with numbers of their own.
-    later = code in try_again or by_status.outcome is Outcome.LATER
-    return Verdict(Outcome.LATER if later else Outcome.REFUSED, why)
+    retryable = code in retryable_codes or by_status.outcome is Outcome.RETRY
+    return DeliveryResult(Outcome.RETRY if retryable else Outcome.REJECTED, error)

@@ -5,59 +5,59 @@ from typing import Any
 
 from ciuic_operator.alerts.model import Message, Severity
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import Told
+from ciuic_operator.alerts.render import RenderedAlert
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_status
-from .truncation import Content, defang, fitted, one_line, rows
+from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .truncation import Content, collapse_to_line, defang, fit_message, format_rows
 
 SECTION_CHARACTERS = 3000
-SECTIONS = 45
+MAX_SECTIONS = 45
 """A message may have 50 blocks."""
-SIGNS = {
+ICONS = {
     Severity.CRITICAL: ":red_circle:",
     Severity.WARNING: ":large_orange_circle:",
     Severity.INFO: ":large_green_circle:",
 }
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    content = fitted(message, _size, SECTION_CHARACTERS)
-    text = escaped(content.title)
-    return Outgoing(url=secrets.url, body=as_json({"text": text, "blocks": blocks(content)}))
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    content = fit_message(message, _measure_content, SECTION_CHARACTERS)
+    text = escape_text(content.title)
+    return Request(url=secrets.url, body=encode_json({"text": text, "blocks": render_blocks(content)}))
 
 
-def _size(content: Content) -> int:
+def _measure_content(content: Content) -> int:
     """The longest section; one more than allowed when there are too many of them."""
-    found = blocks(content)
-    longest = max((len(block["text"]["text"]) for block in found), default=0)
-    return longest if len(found) <= SECTIONS else SECTION_CHARACTERS + 1
+    sections = render_blocks(content)
+    longest = max((len(block["text"]["text"]) for block in sections), default=0)
+    return longest if len(sections) <= MAX_SECTIONS else SECTION_CHARACTERS + 1
 
 
-def blocks(content: Content) -> list[dict[str, Any]]:
-    sections = [_section(one, content.then) for one in content.told]
-    sections += [f"_{escaped(remark)}_" for remark in content.remarks]
+def render_blocks(content: Content) -> list[dict[str, Any]]:
+    sections = [_render_section(alert, content.then) for alert in content.alerts]
+    sections += [f"_{escape_text(note)}_" for note in content.notes]
     return [{"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": True}} for text in sections]
 
 
-def _section(one: Told, then: str) -> str:
-    lines = [f"{SIGNS[one.severity]} *{escaped(one.headline)}*"]
-    lines += [f"*{label}*: {text}" for label, text in rows(one, then, escaped, _code)]
+def _render_section(alert: RenderedAlert, then: str) -> str:
+    lines = [f"{ICONS[alert.severity]} *{escape_text(alert.headline)}*"]
+    lines += [f"*{label}*: {text}" for label, text in format_rows(alert, then, escape_text, _format_code)]
     return "\n".join(lines)
 
 
-def _code(command: str) -> str:
+def _format_code(command: str) -> str:
     return f"`{_escape_markup(command)}`"
 
 
-def escaped(text: str) -> str:
+def escape_text(text: str) -> str:
     """Return text that Slack displays without mentions or links."""
     return _escape_markup(defang(text))
 
 
 def _escape_markup(text: str) -> str:
     """Slack's three entities: with them no <!channel>, <@user> or link comes out of it. A backtick would end a code."""
-    return one_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
+    return collapse_to_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_status(answer)
+def check_response(response: Response) -> DeliveryResult:
+    return check_http_status(response)

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from ciuic_operator.alerts.locale_en import ENGLISH
 from ciuic_operator.alerts.locale_zh import CHINESE
 from ciuic_operator.alerts.model import Message
-from ciuic_operator.alerts.render import Told, Words, told
+from ciuic_operator.alerts.render import Locale, RenderedAlert, render_alert
 
-WORDS = {"en": ENGLISH, "zh": CHINESE}
-IN_FULL = 5
+LOCALES = {"en": ENGLISH, "zh": CHINESE}
+MAX_DETAILED_ALERTS = 5
 """A message shows details for at most this many alerts, and only headlines for the rest."""
 DETAILS_BYTES = (1200, 400, 120)
 """Tried one after the other."""
@@ -25,21 +25,21 @@ DETAILS_BYTES = (1200, 400, 120)
 @dataclass(frozen=True, kw_only=True)
 class Content:
     title: str
-    told: tuple[Told, ...]
-    remarks: tuple[str, ...] = ()
+    alerts: tuple[RenderedAlert, ...]
+    notes: tuple[str, ...] = ()
     """What the message leaves out."""
     then: str
 
 
-def fitted(message: Message, size: Callable[[Content], int], limit: int) -> Content:
+def fit_message(message: Message, size: Callable[[Content], int], limit: int) -> Content:
     """Return as much of the message as fits, so that `size(content)` is at most `limit`."""
-    words = WORDS[message.language]
+    locale = LOCALES[message.language]
     alerts = message.display_order
-    texts = [told(alert, words) for alert in alerts]
+    texts = [render_alert(alert, locale) for alert in alerts]
 
-    def fit_prefix(entries: list[Told], minimum: int) -> Content | None:
+    def fit_prefix(entries: list[RenderedAlert], minimum: int) -> Content | None:
         def prefix(count: int) -> Content:
-            return _content(message, words, entries[:count], count)
+            return _build_content(message, locale, entries[:count], count)
 
         counts = range(minimum, len(entries) + 1)
         fitting = bisect_right(counts, limit, key=lambda count: size(prefix(count)))
@@ -49,16 +49,19 @@ def fitted(message: Message, size: Callable[[Content], int], limit: int) -> Cont
         # Details must not push another namespace out of the message.
         required = max(detailed[-1] + 1, len({alert.namespace for alert in alerts}))
         for limit_bytes in DETAILS_BYTES:
-            entries = [_shorter(text, limit_bytes) if i in detailed else text.brief() for i, text in enumerate(texts)]
+            entries = [
+                _truncate_details(text, limit_bytes) if i in detailed else text.without_details()
+                for i, text in enumerate(texts)
+            ]
             if content := fit_prefix(entries, required):
                 return content
-    return fit_prefix([text.brief() for text in texts], 1) or _content(message, words, [], 0)
+    return fit_prefix([text.without_details() for text in texts], 1) or _build_content(message, locale, [], 0)
 
 
 def _select_detailed(message: Message) -> list[int]:
     """Return the display positions of the alerts that keep their details. Namespaces with fewer alerts have priority."""
     selected = set()
-    remaining = IN_FULL
+    remaining = MAX_DETAILED_ALERTS
     for namespace, count in reversed(Counter(alert.namespace for alert in message.alerts).most_common()):
         if count <= remaining:
             selected.add(namespace)
@@ -66,38 +69,40 @@ def _select_detailed(message: Message) -> list[int]:
     return [index for index, alert in enumerate(message.display_order) if alert.namespace in selected]
 
 
-def _content(message: Message, words: Words, shown: list[Told], count: int) -> Content:
+def _build_content(message: Message, locale: Locale, shown: list[RenderedAlert], count: int) -> Content:
     alerts = message.display_order
-    left_out = Counter(str(alert.kind) for alert in alerts[count:])
-    kinds = ", ".join(f"{number} {kind}" for kind, number in left_out.most_common())
-    remarks = [words.more.format(count=len(alerts) - count, kinds=kinds)] if left_out else []
+    omitted = Counter(str(alert.kind) for alert in alerts[count:])
+    kinds = ", ".join(f"{number} {kind}" for kind, number in omitted.most_common())
+    notes = [locale.more.format(count=len(alerts) - count, kinds=kinds)] if omitted else []
     if message.dropped:
-        remarks.append(words.dropped.format(count=message.dropped))
-    first = told(alerts[0], words).headline
-    title = first if len(alerts) == 1 else f"{words.many.format(count=len(alerts))}: {first}"
-    return Content(title=title, told=tuple(shown), remarks=tuple(remarks), then=words.then)
+        notes.append(locale.dropped.format(count=message.dropped))
+    first = render_alert(alerts[0], locale).headline
+    title = first if len(alerts) == 1 else f"{locale.many.format(count=len(alerts))}: {first}"
+    return Content(title=title, alerts=tuple(shown), notes=tuple(notes), then=locale.then)
 
 
-def rows(one: Told, then: str, escaped: Callable[[str], str], code: Callable[[str], str]) -> list[tuple[str, str]]:
+def format_rows(
+    alert: RenderedAlert, then: str, escape: Callable[[str], str], code: Callable[[str], str]
+) -> list[tuple[str, str]]:
     """Label and text of each line below the headline, the text in a format's own escapes."""
-    found = [(label, escaped(text)) for label, text in one.lines]
-    if one.details is not None:
-        label, text = one.details
-        found.append((label, escaped(text)))
-    if one.next is not None:
-        label, first, command = one.next
-        found.append((label, f"{escaped(first)}{then if first else ''}{code(command)}"))
-    return found
+    result = [(label, escape(text)) for label, text in alert.lines]
+    if alert.details is not None:
+        label, text = alert.details
+        result.append((label, escape(text)))
+    if alert.next is not None:
+        label, first, command = alert.next
+        result.append((label, f"{escape(first)}{then if first else ''}{code(command)}"))
+    return result
 
 
-def _shorter(one: Told, limit_bytes: int) -> Told:
-    if one.details is None:
-        return one
-    label, text = one.details
-    return replace(one, details=(label, shortened(text, limit_bytes)))
+def _truncate_details(alert: RenderedAlert, limit_bytes: int) -> RenderedAlert:
+    if alert.details is None:
+        return alert
+    label, text = alert.details
+    return replace(alert, details=(label, truncate_utf8(text, limit_bytes)))
 
 
-def shortened(text: str, limit_bytes: int) -> str:
+def truncate_utf8(text: str, limit_bytes: int) -> str:
     """At most so many bytes of UTF-8, never half a character."""
     data = text.encode()
     if len(data) <= limit_bytes:
@@ -105,7 +110,7 @@ def shortened(text: str, limit_bytes: int) -> str:
     return data[: limit_bytes - len("…".encode())].decode(errors="ignore").rstrip() + "…"
 
 
-def one_line(text: str) -> str:
+def collapse_to_line(text: str) -> str:
     """Without line breaks, control and direction marks: what a user's program wrote must not look like ours."""
     return " ".join("".join(c if c.isprintable() else " " for c in text).split())
 
@@ -119,7 +124,7 @@ _KUBERNETES_DOMAINS = (".ciuic.io", ".kubernetes.io", ".k8s.io", ".nvidia.com", 
 
 def defang(text: str) -> str:
     """Return the text on one line, with mentions, URLs and host names altered so that chat clients do not activate them."""
-    text = _DOTTED_NAME.sub(_defang_host, one_line(text))
+    text = _DOTTED_NAME.sub(_defang_host, collapse_to_line(text))
     return _URL_SEPARATOR.sub("[:]//", text).replace("@", "＠")
 
 
@@ -140,11 +145,11 @@ _ENTITY_START = re.compile(r"&(?=#?\w+;)")
 """Markdown decodes HTML entities, which could spell out a URL."""
 
 
-def plain(text: str) -> str:
+def escape_markdown(text: str) -> str:
     """For markdown without escapes, behind a label: no mention (<@all>), link, picture or font comes out of it."""
     return _ENTITY_START.sub("＆", defang(text)).translate(_LOOKALIKES)
 
 
-def as_code(command: str) -> str:
+def format_code(command: str) -> str:
     """A command between backticks stays as it is to be typed; it is made of names that Kubernetes has checked."""
-    return f"`{one_line(command).replace('`', '')}`".replace("<@", "< @")
+    return f"`{collapse_to_line(command).replace('`', '')}`".replace("<@", "< @")

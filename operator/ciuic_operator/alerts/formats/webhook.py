@@ -7,22 +7,22 @@ from typing import Any
 
 from ciuic_operator.alerts.model import Alert, Message
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import Words, told
+from ciuic_operator.alerts.render import Locale, render_alert
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_status
-from .truncation import WORDS
+from .http import DeliveryResult, Request, Response, check_http_status, encode_json
+from .truncation import LOCALES
 
 VERSION = 1
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    words = WORDS[message.language]
-    body = as_json(
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    locale = LOCALES[message.language]
+    body = encode_json(
         {
             "version": VERSION,
             "receiver": message.receiver,
             "dropped": message.dropped,
-            "alerts": [_alert(alert, words) for alert in message.alerts],
+            "alerts": [_serialize_alert(alert, locale) for alert in message.alerts],
         }
     )
     headers = {}
@@ -30,16 +30,16 @@ def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
         stamp = str(int(now.timestamp()))
         digest = hmac.digest(secrets.key.encode(), f"{stamp}.".encode() + body, hashlib.sha256).hex()
         headers = {"X-DeepSeekJob-Timestamp": stamp, "X-DeepSeekJob-Signature": f"sha256={digest}"}
-    return Outgoing(url=secrets.url, body=body, headers=headers)
+    return Request(url=secrets.url, body=body, headers=headers)
 
 
-def _alert(alert: Alert, words: Words) -> dict[str, Any]:
+def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
     """What is not known is left out."""
-    text = told(alert, words)
+    text = render_alert(alert, locale)
     _, first, command = text.next or ("", "", "")
     fields = {
         "kind": alert.kind,
-        "over": alert.over,
+        "over": alert.resolved,
         "severity": alert.severity,
         "namespace": alert.namespace,
         "job": alert.job,
@@ -53,7 +53,7 @@ def _alert(alert: Alert, words: Words) -> dict[str, Any]:
         "rank": alert.rank,
         "node": alert.node,
         "step": alert.step,
-        "keptStep": alert.kept_step,
+        "checkpointStep": alert.checkpoint_step,
         "lostSteps": alert.lost_steps,
         "seconds": alert.seconds,
         "title": text.headline,
@@ -64,5 +64,5 @@ def _alert(alert: Alert, words: Words) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_status(answer)
+def check_response(response: Response) -> DeliveryResult:
+    return check_http_status(response)

@@ -4,35 +4,35 @@ from datetime import datetime
 
 from ciuic_operator.alerts.model import Message, Severity
 from ciuic_operator.alerts.redaction import Secrets
-from ciuic_operator.alerts.render import Told
+from ciuic_operator.alerts.render import RenderedAlert
 
-from .http import Answer, Outgoing, Verdict, as_json, judge_code
-from .truncation import Content, as_code, fitted, plain, rows
+from .http import DeliveryResult, Request, Response, check_error_code, encode_json
+from .truncation import Content, escape_markdown, fit_message, format_code, format_rows
 
 LIMIT_BYTES = 4096
-COLOURS = {Severity.CRITICAL: "warning", Severity.WARNING: "warning", Severity.INFO: "info"}
+COLORS = {Severity.CRITICAL: "warning", Severity.WARNING: "warning", Severity.INFO: "info"}
 """The robot knows three: info is green, comment is grey, warning is orange."""
-TRY_AGAIN = frozenset({-1, 45009, 45033})
+RETRYABLE_CODES = frozenset({-1, 45009, 45033})
 """System busy, more than 20 messages in a minute, too many at once."""
 
 
-def compose(message: Message, secrets: Secrets, now: datetime) -> Outgoing:
-    content = fitted(message, lambda content: len(markdown(content).encode()), LIMIT_BYTES)
-    body = {"msgtype": "markdown", "markdown": {"content": markdown(content)}}
-    return Outgoing(url=secrets.url, body=as_json(body))
+def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
+    content = fit_message(message, lambda content: len(render_markdown(content).encode()), LIMIT_BYTES)
+    body = {"msgtype": "markdown", "markdown": {"content": render_markdown(content)}}
+    return Request(url=secrets.url, body=encode_json(body))
 
 
-def markdown(content: Content) -> str:
-    parts = [_block(one, content.then) for one in content.told]
-    parts += [f'<font color="comment">{plain(remark)}</font>' for remark in content.remarks]
+def render_markdown(content: Content) -> str:
+    parts = [_render_block(alert, content.then) for alert in content.alerts]
+    parts += [f'<font color="comment">{escape_markdown(note)}</font>' for note in content.notes]
     return "\n\n".join(parts)
 
 
-def _block(one: Told, then: str) -> str:
-    lines = [f'<font color="{COLOURS[one.severity]}">{plain(one.headline)}</font>']
-    lines += [f"> {label}: {text}" for label, text in rows(one, then, plain, as_code)]
+def _render_block(alert: RenderedAlert, then: str) -> str:
+    lines = [f'<font color="{COLORS[alert.severity]}">{escape_markdown(alert.headline)}</font>']
+    lines += [f"> {label}: {text}" for label, text in format_rows(alert, then, escape_markdown, format_code)]
     return "\n".join(lines)
 
 
-def judge(answer: Answer) -> Verdict:
-    return judge_code(answer, ("errcode",), TRY_AGAIN)
+def check_response(response: Response) -> DeliveryResult:
+    return check_error_code(response, ("errcode",), RETRYABLE_CODES)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.lineage import CheckpointId, on_lineage
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import Tier
 from ciuic_operator.core.model import Agent, Plan, Pod, World
 from ciuic_operator.core.plan_builders import say, starting_state, waits
@@ -46,7 +46,9 @@ def saveable(world: World) -> CheckpointId | None:
     newest, agents = in_memory_alone(world), {**ending(world), **world.heard}.values()
     if newest is None or len(agents) < world.job.spec.nodes:
         return None
-    everywhere = all(newest in one.report.held and one.heard_seconds_ago < UNREACHABLE_SECONDS for one in agents)
+    everywhere = all(
+        newest in one.report.local_checkpoints and one.heard_seconds_ago < UNREACHABLE_SECONDS for one in agents
+    )
     return newest if everywhere else None
 
 
@@ -60,7 +62,7 @@ def wanted(world: World, status: JobStatus) -> CheckpointId | None:
     if status.state is State.SUSPENDING:
         return saveable(world) if not ranks_live(world) else None
     # During a pause the attempt that failed is still the released one.
-    stands = not status.released or status.pause is not None
+    stands = not status.ranks_started or status.backoff is not None
     return saveable(world) if stands and status.attempt > 0 and _may_go(world) else None
 
 
@@ -95,7 +97,7 @@ def store_is_behind(world: World) -> bool:
 def uploads_fail(world: World) -> bool:
     """Slow ones bring a checkpoint there, too."""
     uploads = [report.upload for report in world.reports.values()]
-    return any(one.failing_seconds > STALE_SECONDS and not one.goes_on for one in uploads)
+    return any(one.failing_seconds > STALE_SECONDS and not one.progressing for one in uploads)
 
 
 def waited_seconds(world: World) -> float:
@@ -120,10 +122,10 @@ def is_lost_with(world: World, pods: Collection[Pod]) -> bool:
         return False
     status, going = world.job.status, {pod.slot for pod in pods}
     left = {slot: report for slot, report in world.reports.items() if slot not in going}
-    tip = status.attempt if status.released else status.parent
+    tip = status.attempt if status.ranks_started else status.parent
     attempts = known_attempts(status, world.reports[0].run if 0 in world.reports else None)
     sound = sound_copies(status, left, world.job.spec.nodes)
-    held = on_lineage(sound, tip, attempts) if tip is not None else []
+    held = filter_by_lineage(sound, tip, attempts) if tip is not None else []
     return not held or held[0] < newest
 
 
@@ -161,6 +163,6 @@ def is_ruined(world: World, pod: Pod) -> bool:
     silent = not agent.connected and agent.heard_seconds_ago >= UNREACHABLE_SECONDS
     if broken(agent.report) or (silent and pod.running_since is None and pod.waiting_reason):
         return True
-    failed = {one.node for one in status.avoided if one.required and not one.going}
-    last = [entry.step for entry in status.ledger if entry.counted][-2:]
+    failed = {one.node for one in status.excluded_nodes if one.required and not one.terminating}
+    last = [entry.step for entry in status.failure_history if entry.counts_toward_limit][-2:]
     return pod.node in failed and len(last) == 2 and last[1] <= last[0]

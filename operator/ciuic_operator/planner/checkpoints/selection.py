@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CheckpointSeen, JobStatus, SkippedSamples
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip, counts, fork_steps, on_lineage
+from ciuic_api.status.job import JobStatus, ObservedCheckpoint, SkippedSamples
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
 
 
@@ -52,10 +52,10 @@ def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nod
     A neighbour that this operator has not heard yet may have them. Told to look in S3 alone, where the checkpoint may never
     have been, the slot would give it up.
     """
-    if slot in reports and checkpoint in reports[slot].held:
+    if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
     keeper = reports.get((slot + 1) % nodes)
-    return Tier.PEER if keeper is None or checkpoint in keeper.kept else Tier.S3
+    return Tier.PEER if keeper is None or checkpoint in keeper.replica_checkpoints else Tier.S3
 
 
 def quarantined(status: JobStatus) -> set[CheckpointId]:
@@ -75,15 +75,15 @@ def in_memories(reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
         if not everywhere:
             break
         own = reports.get(slot)
-        if own is None or not everywhere.issubset(own.held):  # nearly always it has them all
+        if own is None or not everywhere.issubset(own.local_checkpoints):  # nearly always it has them all
             everywhere &= _within_reach(reports, nodes, slot)
     return everywhere
 
 
 def _within_reach(reports: Mapping[int, Report], nodes: int, slot: int) -> set[CheckpointId]:
     own, keeper = reports.get(slot), reports.get((slot + 1) % nodes)
-    here = {*own.held} if own is not None else set()
-    return here | {*keeper.kept} if keeper is not None else here
+    here = {*own.local_checkpoints} if own is not None else set()
+    return here | {*keeper.replica_checkpoints} if keeper is not None else here
 
 
 def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool) -> Choice:
@@ -95,7 +95,7 @@ def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store:
     manifests = set(run.manifests) - bad if run is not None and has_store and store is StoreState.OK else set()
     everywhere = sound_copies(status, reports, nodes)
     usable = manifests | everywhere
-    mine = on_lineage(usable, status.parent, attempts) if status.parent is not None else []
+    mine = filter_by_lineage(usable, status.parent, attempts) if status.parent is not None else []
     limit = status.rollback.to_step if status.rollback is not None else None
     sound = [checkpoint for checkpoint in mine if limit is None or checkpoint.step <= limit]
     newest = next(iter(sound), None)
@@ -137,17 +137,17 @@ def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store:
     return Choice(verdict=Verdict.START, reason=Reason.FIRST_START, message="the run is new: ranks start at step 0")
 
 
-def _counts(committed: CheckpointSeen, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
+def _counts(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
     """The job may have gone back behind it."""
     checkpoint = CheckpointId(committed.step, committed.attempt)
-    return status.parent is not None and counts(checkpoint, status.parent, attempts)
+    return status.parent is not None and is_on_lineage(checkpoint, status.parent, attempts)
 
 
 def _given_up(
     manifests: Collection[CheckpointId], status: JobStatus, attempts: Sequence[Attempt]
 ) -> CheckpointId | None:
     """Where nothing is left of what the job went back to: the oldest after it, which is the least suspect."""
-    line = fork_steps(status.parent, attempts) if status.parent is not None else {}
+    line = find_fork_steps(status.parent, attempts) if status.parent is not None else {}
     return min((checkpoint for checkpoint in manifests if checkpoint.attempt in line), default=None)
 
 
@@ -163,7 +163,7 @@ def _why_none(status: JobStatus, run: RunState | None) -> str:
     refused = list(run.refused) if run is not None else []
     broken = [f"{q.step}.a{q.attempt} can not be read" for q in reversed(status.quarantined)]
     if broken:
-        broken.append(f"the last of them: {status.quarantined[-1].why}")
+        broken.append(f"the last of them: {status.quarantined[-1].message}")
     return "; ".join([*broken, *refused]) or "the store has no usable one"
 
 

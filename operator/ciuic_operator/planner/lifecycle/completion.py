@@ -3,7 +3,7 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State
-from ciuic_api.wire.lineage import CheckpointId, counts
+from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, World
 from ciuic_operator.core.plan_builders import fail, keep_state, say, settled
@@ -28,7 +28,7 @@ def deleting(world: World) -> Plan:
 def finished(world: World) -> Plan:
     """Agents end by directive, so that pods keep their logs; those that can not hear are deleted after a while."""
     job, status = world.job, world.job.status
-    over = seconds_since(status.finished_at, world.now)
+    over = seconds_since(status.completion_time, world.now)
     ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
     actions: list[Action] = []
     uploads = over <= finish_seconds(status) and any(_uploads(world, pod) for pod in world.living)
@@ -57,15 +57,15 @@ def _uploads(world: World, pod: Pod) -> bool:
 
 def past_deadline(world: World) -> Plan | None:
     status, policy = world.job.status, world.job.spec.run_policy
-    age = seconds_since(status.started_at, world.now)
+    age = seconds_since(status.start_time, world.now)
     if policy.active_deadline_seconds is not None and age > policy.active_deadline_seconds:
         message = f"the job ran for {int(age)} s, longer than runPolicy.activeDeadlineSeconds allows"
-        return fail(world, status, Reason.ACTIVE_DEADLINE, message)
+        return fail(world, status, Reason.DEADLINE_EXCEEDED, message)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
     if limit is not None and status.state is State.PENDING and age > limit and not has_made_progress(status):
         message = f"the pods were not ready after {int(age)} s: {status.message}"
-        return fail(world, status, Reason.STARTUP_DEADLINE, message)
+        return fail(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
     return None
 
 
@@ -101,12 +101,12 @@ def _safe_step(world: World) -> int:
     if committed is None:
         return 0
     attempts = known_attempts(world.job.status, reports[0].run if 0 in reports else None)
-    mine = counts(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
+    mine = is_on_lineage(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
     return committed.step if mine else 0
 
 
 def _complete(world: World, message: str) -> Plan:
-    status = changed(settled(world, world.job.status), finished_at=timestamp(world.now))
+    status = changed(settled(world, world.job.status), completion_time=timestamp(world.now))
     if status.last_committed is not None:
         message += f"; the last checkpoint is step {status.last_committed.step}"
     return say(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)

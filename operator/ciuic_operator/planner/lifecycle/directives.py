@@ -8,7 +8,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, Directive, Keep, LogPattern, Neighbour, Owner, Restore
+from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.core.model import World
 from ciuic_operator.diagnosis.heartbeats import distances
 from ciuic_operator.diagnosis.log_rules import followed
@@ -26,7 +26,7 @@ def directives(world: World, status: JobStatus) -> dict[str, Directive]:
     rendezvous = first.rendezvous if first is not None and first.attempt == status.attempt else None
     common = _common(world, status, rendezvous or "")
     checkpoint = None
-    if status.released and status.restored is not None:
+    if status.ranks_started and status.restored is not None:
         checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
     slots, reports, nodes = world.current, world.reports, world.job.spec.nodes
     if common.run and rendezvous is None:
@@ -41,7 +41,7 @@ def directives(world: World, status: JobStatus) -> dict[str, Directive]:
         restores = {slot: Restore(checkpoint=checkpoint, tier=tier(checkpoint, slot, reports, nodes)) for slot in slots}
     beside = _neighbours(world)
     told = {
-        pod.uid: replace(common, slot=slot, restore=restores.get(slot), neighbours=beside.get(slot, ()))
+        pod.uid: replace(common, slot=slot, restore=restores.get(slot), peers=beside.get(slot, ()))
         for slot, pod in slots.items()
     }
     if 0 in slots:
@@ -62,11 +62,11 @@ def _claims(world: World, status: JobStatus) -> bool:
     return status.attempt > 0 and world.job.has_store
 
 
-def _neighbours(world: World) -> dict[int, tuple[Neighbour, ...]]:
+def _neighbours(world: World) -> dict[int, tuple[Peer, ...]]:
     """By slot, the living pods of its ring. As columns, since thousands of slots are gone through in each pass."""
     current, reports, nodes = world.current, world.reports, world.job.spec.nodes
     known = [
-        Neighbour(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
+        Peer(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
         if (pod := current.get(slot)) is not None
         else None
         for slot in range(nodes)
@@ -86,19 +86,21 @@ def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
     finish = over and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
     return Directive(
         attempt=status.attempt,
-        run=status.released and not over and not suspending,
+        run=status.ranks_started and not over and not suspending,
         slot=SPARE,
         parent=status.parent,
         rendezvous=rendezvous,
         lineage=known_attempts(status, run)[-32:],
         take_over=takeable(world, run.owner if run is not None else None),
-        stop=status.released and (suspending or (over and not finish)),
+        stop=status.ranks_started and (suspending or (over and not finish)),
         grace_seconds=STOP_SECONDS if suspending else finish_seconds(status) if finish else grace_seconds(job),
-        keep=Keep(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps) if checkpoint else Keep(),
+        keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
+        if checkpoint
+        else RetentionPolicy(),
         save=wanted(world, status),
-        evidence=status.evidence_number if status.evidence_since is not None else 0,
+        diagnostics_request_id=status.diagnostics_request_id if status.diagnostics_request_time is not None else 0,
         log_patterns=tuple(
-            LogPattern(name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", waits=rule.waits)
+            LogPattern(name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", report_absence=rule.waits)
             for rule in followed(job)
         ),
         token=_token(world, status.attempt) if memory_peers(job) else "",

@@ -2,9 +2,9 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import Resume
-from ciuic_api.status.job import LINEAGE_KEPT, SKIPS_KEPT, CheckpointRef, LineageLink, State
+from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, CheckpointRef, LineageLink, State
 from ciuic_api.training.compatibility import contract, difference
-from ciuic_api.wire.lineage import Attempt, chain, untold
+from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
 from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import fail, say, starting_state, waits
@@ -42,11 +42,11 @@ def first_attempt(world: World) -> Plan | None:
             message = "checkpoint.resume is Never and the run has checkpoints; choose another checkpoint.run"
             return fail(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
         training = job.spec.training
-        if run.contract and training is not None:
-            differs = difference(run.contract, contract(training))
+        if run.compatibility_key and training is not None:
+            differs = difference(run.compatibility_key, contract(training))
             if differs:
                 message = f"the run's checkpoints do not fit this job: {differs}; choose another checkpoint.run"
-                return fail(world, status, Reason.CONTRACT_DIFFERS, message)
+                return fail(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
     return _number_first(world, run)
 
 
@@ -61,11 +61,11 @@ def _owned_by_other(world: World, run: RunState) -> Plan | None:
             f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
             " This job's checkpoint.keep then applies to the existing checkpoints"
         )
-        return waits(world, Reason.RUN_OWNED_ELSEWHERE, message)
+        return waits(world, Reason.RUN_OWNED_BY_OTHER_CLUSTER, message)
     if world.owner_alive is None:
         message = "looking whether the run's owner still lives"
         status = world.job.status
-        return say(world, status, starting_state(status), Reason.CHOOSING_RESTORE, message, recheck_after=1.0)
+        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     message = (
@@ -92,7 +92,7 @@ def _number_first(world: World, run: RunState | None) -> Plan:
         parent = max([one.attempt for one in written if one is not None], default=parent)
     status = changed(status, attempt=max([0, *seen]) + 1, parent=parent)
     if run is not None:
-        links = chain(parent, run.attempts)[-LINEAGE_KEPT:] if parent is not None else []
+        links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
         status = changed(status, lineage=tuple(_as_link(link) for link in links))
     return say(
         world,
@@ -150,14 +150,14 @@ def release(world: World) -> Plan:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
         message = "slot 0 looks up what the run holds now"
-        return say(world, status, starting_state(status), Reason.CHOOSING_RESTORE, message, recheck_after=1.0)
+        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
     if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
         reason = Reason.STORE_REFUSED if run.store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
         return waits(world, reason, f"the checkpoint store is needed to start: {run.message}")
     if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
         message = "slot 0 writes down that the run is this job's"
-        return say(world, status, starting_state(status), Reason.CHOOSING_RESTORE, message, recheck_after=1.0)
+        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     choice = choose(status, dict(reports), job.spec.nodes, job.has_store)
     if choice.verdict == Verdict.FAIL:
         return fail(world, status, choice.reason, choice.message)
@@ -171,9 +171,9 @@ def release(world: World) -> Plan:
     elif restored is not None:
         status = changed(status, highest_step=min(status.highest_step, restored.step))
     step = restored.step if restored else 0 if job.spec.training is not None else None
-    status = changed(status, released=True, restored=restored, step=step)
+    status = changed(status, ranks_started=True, restored=restored, step=step)
     known = known_attempts(status, run)
-    skips = [as_skipped(skip) for skip in untold(choice.checkpoint, known)]
+    skips = [as_skipped(skip) for skip in collect_skips_since(choice.checkpoint, known)]
     if status.rollback is not None:
         skips += [status.rollback.skip] if status.rollback.skip is not None else []
         status = changed(status, rollback=None)
@@ -182,10 +182,8 @@ def release(world: World) -> Plan:
         # checkpoint keeps the chain as short as the run's checkpoints are, however many attempts came to nothing.
         status = changed(status, parent=choice.checkpoint.attempt)
     if status.parent is not None:
-        status = changed(status, lineage=tuple(_as_link(link) for link in chain(status.parent, known)))
-    link = LineageLink(
-        attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-SKIPS_KEPT:]
-    )
+        status = changed(status, lineage=tuple(_as_link(link) for link in trace_lineage(status.parent, known)))
+    link = LineageLink(attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-MAX_SKIPS:])
     status = with_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
     warning = choice.reason is Reason.NO_CHECKPOINT_YET

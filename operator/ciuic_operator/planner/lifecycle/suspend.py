@@ -37,7 +37,11 @@ def suspended(world: World) -> Plan:
     living = [pod for pod in world.pods if not pod.deleting]
     unsaved = saveable(world)
     actions: tuple[Action, ...] = ()
-    if ((stopped or not status.released) and unsaved is None and not world.reconnecting) or too_long or world.elsewhere:
+    if (
+        ((stopped or not status.ranks_started) and unsaved is None and not world.reconnecting)
+        or too_long
+        or world.elsewhere
+    ):
         # Agents that look for another operator are never told; their SIGTERM is the request to stop in good order.
         actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why="the job is suspended") for pod in living)
     return say(world, status, State.SUSPENDING, Reason.SUSPENDING, message, actions=actions, recheck_after=5.0)
@@ -52,7 +56,7 @@ def _is_uploading(world: World) -> bool:
 
 def _takes_nothing(report: Report) -> bool:
     """S3, of this pod, for so long that it is not waited for."""
-    return report.upload.failing_seconds > SUSPEND_LIMIT_SECONDS and not report.upload.goes_on
+    return report.upload.failing_seconds > SUSPEND_LIMIT_SECONDS and not report.upload.progressing
 
 
 def _what_happens(world: World, stopped: bool, too_long: bool) -> str:
@@ -62,14 +66,14 @@ def _what_happens(world: World, stopped: bool, too_long: bool) -> str:
         return f"the last checkpoint was not in S3 within {waited} s: the pods go without it"
     if live and world.job.spec.checkpoint is None:
         return "the ranks are asked to stop, then the pods go"
-    if live and world.job.status.released:
+    if live and world.job.status.ranks_started:
         return "the ranks write a last checkpoint, it is uploaded, then the pods go"
     if newest is not None and saveable(world) is None:
         return f"no rank runs: the pods go, and with them checkpoint {newest}, of which a neighbour alone has a part"
     if newest is not None:
         return f"no rank runs: checkpoint {newest}, which is in the pods' memory alone, is uploaded, then the pods go"
     return "no rank runs: the pods go" + (
-        "" if stopped or not world.job.status.released else " once all uploads have ended"
+        "" if stopped or not world.job.status.ranks_started else " once all uploads have ended"
     )
 
 
@@ -85,10 +89,10 @@ def _is_gone(pod: Pod, world: World, too_long: bool) -> bool:
 def resumed(world: World) -> Plan:
     """A new attempt: what was told to stop is never told to run again."""
     status = world.job.status
-    if status.released and (waits := last_checkpoint(world)):
+    if status.ranks_started and (waits := last_checkpoint(world)):
         return say(world, status, status.state, Reason.SUSPENDING, waits, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
-    status = changed(status, started_at=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
+    status = changed(status, start_time=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
     message = f"goes on as attempt {status.attempt}" if status.attempt else "starts"
     return say(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)

@@ -25,17 +25,17 @@ def impossible(world: World) -> Plan | None:
         return None
     reason, message = refusal
     plan = say(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
-    return replace(plan, status=changed(plan.status, started_at=None))  # Deadlines start once the job can run.
+    return replace(plan, status=changed(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 
 def update_admitted_condition(world: World, plan: Plan) -> Plan:
-    """Report in the Admitted condition whether the spec can run. This also covers jobs that are created suspended."""
+    """Report in the SpecValid condition whether the spec can run. This also covers jobs that are created suspended."""
     refusal = _find_refusal(world)
     if refusal is None:
-        status = with_condition(plan.status, ConditionKind.ADMITTED, True, "Valid", "", world.now)
+        status = with_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
     else:
         reason, message = refusal
-        status = set_condition(plan.status, ConditionKind.ADMITTED, False, reason, message, world.now)
+        status = set_condition(plan.status, ConditionKind.SPEC_VALID, False, reason, message, world.now)
     return replace(plan, status=status)
 
 

@@ -10,7 +10,14 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import AVOIDED_KEPT, GOING_KEPT, AvoidedNode, ExclusionReason, JobStatus, LedgerEntry
+from ciuic_api.status.job import (
+    MAX_EXCLUDED_NODES,
+    MAX_TERMINATING_NODES,
+    ExcludedNode,
+    ExclusionReason,
+    FailureRecord,
+    JobStatus,
+)
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import FailureKind
 from ciuic_operator.core.model import Node, Pod, World
@@ -21,7 +28,7 @@ from ciuic_operator.diagnosis.heartbeats import SILENT_SECONDS, lost_pods, unrea
 FAILURES_ON_A_NODE = 2
 EXCLUDED_IMMEDIATELY = {
     Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU was broken"),
-    Reason.PODS_APART: (ExclusionReason.NETWORK_PARTITION, "its pod was cut off from the others"),
+    Reason.NETWORK_PARTITION: (ExclusionReason.NETWORK_PARTITION, "its pod was cut off from the others"),
     Reason.PREFLIGHT_FAILED: (ExclusionReason.PREFLIGHT_FAILED, "the checks of its pod failed"),
 }
 """A restart on the same node cannot fix these faults, so their first occurrence excludes the node."""
@@ -35,7 +42,7 @@ BLAMES_NODE = frozenset(
     {
         Reason.RANK_FAILED,
         Reason.RANK_KILLED,
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         Reason.HANG,
         Reason.GPU_FAULT,
         Reason.AGENT_RESTARTED,
@@ -58,11 +65,11 @@ class NodeDecision(NamedTuple):
 def looks_elsewhere(world: World) -> bool:
     """Whether it matters which nodes are free: all of the cluster have to be looked at to know."""
     job = world.job
-    last = job.status.ledger[-1] if job.status.ledger else None
+    last = job.status.failure_history[-1] if job.status.failure_history else None
     failed = last is not None and seconds_since(last.at, world.now) <= job.watching.restarts.window_seconds
     return (
         failed
-        or job.status.evidence_since is not None
+        or job.status.diagnostics_request_time is not None
         or any(report.gpu_faults or failed_check(report) for report in world.reports.values())
         or bool(lost_pods(world, SILENT_SECONDS) or unreachable_pods(world))
     )
@@ -75,12 +82,17 @@ def leaves_node(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
     """
     node, lost, broken = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
     known = next(
-        (one for one in status.avoided if one.node == node and one.reason is not ExclusionReason.POD_NOT_STARTED), None
+        (
+            one
+            for one in status.excluded_nodes
+            if one.node == node and one.reason is not ExclusionReason.POD_NOT_STARTED
+        ),
+        None,
     )
     if node is None or (known is not None and known.required):
         return NodeDecision(status)
     if known is not None and not (
-        known.lost or lost or (broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS)
+        known.pod_lost or lost or (broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS)
     ):
         return NodeDecision(status)
     if fault.kind is FailureKind.OUT_OF_MEMORY:
@@ -139,20 +151,22 @@ def exclude_node(
 ) -> JobStatus:
     """Keep new pods off a node for a day. If the exclusion is not `required`, they may use it as a last resort."""
     until = timestamp(world.now + timedelta(seconds=AVOIDED_SECONDS))
-    entry = AvoidedNode(node=node, reason=reason, why=why, until=until, required=required)
-    others = [one for one in status.avoided if one.node != node]
-    failed = (*(one for one in others if not one.going), entry)[-AVOIDED_KEPT:]
-    return changed(status, avoided=(*failed, *(one for one in others if one.going)))
+    entry = ExcludedNode(node=node, reason=reason, message=why, until=until, required=required)
+    others = [one for one in status.excluded_nodes if one.node != node]
+    failed = (*(one for one in others if not one.terminating), entry)[-MAX_EXCLUDED_NODES:]
+    return changed(status, excluded_nodes=(*failed, *(one for one in others if one.terminating)))
 
 
 def left_within(world: World, seconds: float, reason: ExclusionReason) -> list[str]:
     """Return the nodes that were excluded for this reason within the last `seconds`."""
     return [
-        one.node for one in world.job.status.avoided if one.reason is reason and _avoided_seconds(world, one) <= seconds
+        one.node
+        for one in world.job.status.excluded_nodes
+        if one.reason is reason and _avoided_seconds(world, one) <= seconds
     ]
 
 
-def _avoided_seconds(world: World, known: AvoidedNode) -> float:
+def _avoided_seconds(world: World, known: ExcludedNode) -> float:
     """For how long the node has been avoided."""
     return AVOIDED_SECONDS - (parse_time(known.until) - world.now).total_seconds()
 
@@ -165,23 +179,25 @@ def _could_replace(other: Node, here: Node) -> bool:
 
 def _with_lost_nodes(status: JobStatus) -> JobStatus:
     """Free to be used again, after all others."""
-    avoided = (one.model_copy(update={"required": one.required and not one.lost}) for one in status.avoided)
-    return changed(status, avoided=tuple(avoided))
+    avoided = (one.model_copy(update={"required": one.required and not one.pod_lost}) for one in status.excluded_nodes)
+    return changed(status, excluded_nodes=tuple(avoided))
 
 
 def _kept_off(world: World, status: JobStatus) -> set[str]:
-    return {*world.job.avoid_nodes, *(one.node for one in status.avoided if one.required)}
+    return {*world.job.avoid_nodes, *(one.node for one in status.excluded_nodes if one.required)}
 
 
 def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
     window_seconds = world.job.watching.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else BLAMES_NODE
 
-    def blames(entry: LedgerEntry) -> bool:
+    def blames(entry: FailureRecord) -> bool:
         recent = seconds_since(entry.at, world.now) <= window_seconds
-        return entry.reason in reasons and not entry.site and entry.kind is not FailureKind.OUT_OF_MEMORY and recent
+        return (
+            entry.reason in reasons and not entry.correlated and entry.kind is not FailureKind.OUT_OF_MEMORY and recent
+        )
 
-    last = [entry for entry in status.ledger if blames(entry)][-FAILURES_ON_A_NODE:]
+    last = [entry for entry in status.failure_history if blames(entry)][-FAILURES_ON_A_NODE:]
     if reason is Reason.RESTORE_FAILED and not {entry.fingerprint for entry in last} <= _failed_there_alone(
         status, node
     ):
@@ -191,7 +207,7 @@ def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> b
 
 def _failed_there_alone(status: JobStatus, node: str) -> set[str]:
     """Fingerprints of the checkpoints that this node could not restore. What fails on a second one is damaged."""
-    failures = [entry for entry in status.ledger if entry.reason == Reason.RESTORE_FAILED]
+    failures = [entry for entry in status.failure_history if entry.reason == Reason.RESTORE_FAILED]
     elsewhere = {entry.fingerprint for entry in failures if entry.node != node}
     return {entry.fingerprint for entry in failures} - elsewhere
 
@@ -206,7 +222,7 @@ def _with_another_try(status: JobStatus, node: str) -> JobStatus:
 def fits_nowhere(world: World, pod: Pod) -> bool:
     """Whether a pod waits in vain, of late for no other node than those that failures made it keep off."""
     waited = (world.now - pod.created_at).total_seconds() if pod.created_at is not None else 0.0
-    failed = {one.node for one in world.job.status.avoided if one.required and not one.going}
+    failed = {one.node for one in world.job.status.excluded_nodes if one.required and not one.terminating}
     return (
         pod.node is None and bool(pod.unschedulable) and waited >= FITS_NOWHERE_SECONDS and bool(failed & {*pod.avoids})
     )
@@ -214,7 +230,10 @@ def fits_nowhere(world: World, pod: Pod) -> bool:
 
 def last_choice(status: JobStatus) -> JobStatus:
     """The nodes with failures may be used again, after all others."""
-    return changed(status, avoided=tuple(one.model_copy(update={"required": one.going}) for one in status.avoided))
+    return changed(
+        status,
+        excluded_nodes=tuple(one.model_copy(update={"required": one.terminating}) for one in status.excluded_nodes),
+    )
 
 
 def with_avoided(world: World) -> JobStatus:
@@ -227,16 +246,18 @@ def with_avoided(world: World) -> JobStatus:
     leaving = {name for name, node in world.nodes.items() if node.leaving}
     stay_away = leaving | {name for name, node in world.nodes.items() if node.cordoned}
     kept = tuple(
-        one for one in status.avoided if (one.node in stay_away if one.going else parse_time(one.until) > world.now)
+        one
+        for one in status.excluded_nodes
+        if (one.node in stay_away if one.terminating else parse_time(one.until) > world.now)
     )
     # A cordon alone ends no pod, and one that stays keeps its memory tier. Whoever ends the pod, too, wants the node empty.
     pods = world.pods if stay_away else ()
     ended = {pod.node for pod in pods if pod.deleting or (pod.status_reason in EVICTIONS and pod.phase != "Failed")}
     until = timestamp(world.now + timedelta(seconds=AVOIDED_SECONDS))
     going = tuple(
-        AvoidedNode(node=name, reason=ExclusionReason.TERMINATING, why="it is about to go", until=until)
+        ExcludedNode(node=name, reason=ExclusionReason.TERMINATING, message="it is about to go", until=until)
         for name in sorted((leaving | (stay_away & ended)) - {one.node for one in kept})
     )
-    leaves = (*(one for one in kept if one.going), *going)[:GOING_KEPT]
-    avoided = (*(one for one in kept if not one.going), *leaves)
-    return changed(status, avoided=avoided) if avoided != status.avoided else status
+    leaves = (*(one for one in kept if one.terminating), *going)[:MAX_TERMINATING_NODES]
+    avoided = (*(one for one in kept if not one.terminating), *leaves)
+    return changed(status, excluded_nodes=avoided) if avoided != status.excluded_nodes else status

@@ -74,7 +74,7 @@ def avoided_pods(world: World) -> Plan | None:
     avoid, status = world.job.keeps_off, world.job.status
     stuck = [pod for pod in world.current.values() if fits_nowhere(world, pod)]
     if stuck:
-        failed = ", ".join(one.node for one in status.avoided if not one.going)
+        failed = ", ".join(one.node for one in status.excluded_nodes if not one.terminating)
         message = f"no other node takes pod {stuck[0].name}: {failed} is used again, in spite of the failures there"
         status = last_choice(status)
         return say(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0)

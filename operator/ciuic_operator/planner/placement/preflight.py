@@ -33,7 +33,7 @@ def unfit(world: World) -> Plan | None:
         return _beside_a_broken_gpu(world)
     slot, problem = next(iter(failed.items()))
     # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
-    passed_before = has_made_progress(world.job.status) or bool(world.job.status.ledger)
+    passed_before = has_made_progress(world.job.status) or bool(world.job.status.failure_history)
     if not passed_before or len(failed) > max(1, world.job.spec.nodes // 2):
         return waits(world, Reason.PREFLIGHT_FAILED, f"slot {slot}: {problem.full_message}")
     # The same spec has passed before, so the advice to change it is left out.

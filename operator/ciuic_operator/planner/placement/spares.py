@@ -9,7 +9,7 @@ from dataclasses import replace
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import ENDING, JobStatus
+from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, GiveSlot, Plan, Pod, World
 from ciuic_operator.core.plan_builders import Notice, say, starting_state
 from ciuic_operator.core.status import changed, held
@@ -44,7 +44,7 @@ def takes_over(world: World) -> Plan | None:
         world,
         status,
         starting_state(status),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         message,
         actions=actions,
         urgent=True,
@@ -57,10 +57,10 @@ def kept(world: World, decided: Plan) -> Plan:
     status, wanted = decided.status, world.job.watching.spares
     if not (wanted or world.spares or status.spares):
         return decided
-    over = status.state in ENDING
+    over = status.state in INACTIVE_STATES
     ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{wanted}" if wanted and not over else None
     status = changed(status, spares=ready)
-    if over or not status.released:
+    if over or not status.ranks_started:
         return replace(decided, status=status)
     good = [pod for pod in world.spares if not _is_useless(world, pod)]
     go = [pod for pod in world.spares if pod not in good[:wanted]]
@@ -76,7 +76,7 @@ def kept(world: World, decided: Plan) -> Plan:
 
 def trouble(world: World, status: JobStatus) -> Notice:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
-    if status.state in ENDING:
+    if status.state in INACTIVE_STATES:
         return Notice()
     if len(world.spares) < world.job.watching.spares and world.refused:
         return Notice(f"a spare pod can not be created: {world.refused}")

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, CorrelatedFailure, JobStatus, Pause, State
+from ciuic_api.status.job import TERMINAL, CorrelatedFailure, JobStatus, RestartBackoff, State
 from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.model import Fleet, Job, Plan, World
 from ciuic_operator.core.plan_builders import say
@@ -32,8 +32,8 @@ def paused(world: World, fault: Fault) -> Plan | None:
 
     A disruption is not the failure that came again, and what its pod has in memory is saved once no attempt runs.
     """
-    pause = world.job.status.pause
-    if pause is not None and pause.again and not fault.counted:
+    pause = world.job.status.backoff
+    if pause is not None and pause.repeated_failure and not fault.counted:
         return None
     pause = pause or _begun(world, fault)
     return _waits(world, fault, pause) if pause is not None else None
@@ -41,33 +41,33 @@ def paused(world: World, fault: Fault) -> Plan | None:
 
 def before_last_try(world: World, fault: Fault) -> Plan | None:
     """What the job needs may be away for seconds, as a volume is that is mounted anew: three quick tries would all miss it."""
-    if world.job.status.pause is not None:  # it is over
+    if world.job.status.backoff is not None:  # it is over
         return None
     return _waits(
         world, fault, _pause(world, PAUSE_SECONDS, "the same failure came twice without progress", again=True)
     )
 
 
-def _waits(world: World, fault: Fault, pause: Pause) -> Plan | None:
+def _waits(world: World, fault: Fault, pause: RestartBackoff) -> Plan | None:
     job, status = world.job, world.job.status
-    asked = bool(job.restart_asked) and job.restart_asked != status.restart_asked
+    asked = bool(job.restart_asked) and job.restart_asked != status.handled_restart_request
     if asked or not job.watchdog:
         return None
-    left, new = (parse_time(pause.until) - world.now).total_seconds(), status.pause is None
+    left, new = (parse_time(pause.until) - world.now).total_seconds(), status.backoff is None
     if not 0 < left <= LONGEST_PAUSE_SECONDS:  # no pause is longer: the clock was put back since it began
         return None
-    why = f"{pause.why}: the restart waits until {pause.until}"
-    reason, message = Reason.SITE_FAULT, f"{why}; {fault.message}"
-    if pause.again:
+    why = f"{pause.message}: the restart waits until {pause.until}"
+    reason, message = Reason.CORRELATED_FAILURE, f"{why}; {fault.message}"
+    if pause.repeated_failure:
         reason, message = fault.reason, f"{fault.message}; {why}"
-    status = changed(status, pause=pause)
+    status = changed(status, backoff=pause)
     return say(world, status, State.RESTARTING, reason, message, urgent=new, warning=True, recheck_after=left)
 
 
 def is_correlated(world: World, fault: Fault) -> bool:
     """Return whether the failure is shared with other jobs and therefore exempt from the job's restart limits."""
     status = world.job.status
-    if status.pause is not None and status.pause.free:
+    if status.backoff is not None and status.backoff.exempt_from_limit:
         return True
     is_single_disruption = not fault.counted and fault.nodes < 2
     if is_single_disruption or not has_made_progress(status) or _remaining_backoff_seconds(world) <= 0:
@@ -80,7 +80,7 @@ def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
 
     An immediate restart is charged as the shortest backoff, so the number of exempt restarts is bounded too.
     """
-    pause, seconds = world.job.status.pause, PAUSE_SECONDS
+    pause, seconds = world.job.status.backoff, PAUSE_SECONDS
     if pause is not None:
         end = min(world.now, parse_time(pause.until))
         seconds = max(seconds, round(seconds_since(pause.since, end)))
@@ -104,14 +104,14 @@ def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, Fleet]:
 
 def _failed_recently(status: JobStatus, now: datetime) -> bool:
     # Only the time of detection counts. If a backoff or its end counted, waiting jobs would keep each other waiting.
-    if status.pause is not None and status.pause.since is not None:
-        return seconds_since(status.pause.since, now) <= CORRELATION_WINDOW_SECONDS
-    if not status.ledger:
+    if status.backoff is not None and status.backoff.since is not None:
+        return seconds_since(status.backoff.since, now) <= CORRELATION_WINDOW_SECONDS
+    if not status.failure_history:
         return False
-    last = status.ledger[-1]
+    last = status.failure_history[-1]
     waited_milliseconds = last.stages.decide if last.stages is not None else None
     age_seconds = seconds_since(last.at, now) + (waited_milliseconds or 0) / 1000
-    return (last.counted or last.site) and age_seconds <= CORRELATION_WINDOW_SECONDS
+    return (last.counts_toward_limit or last.correlated) and age_seconds <= CORRELATION_WINDOW_SECONDS
 
 
 def _is_recurrence(world: World) -> bool:
@@ -127,7 +127,7 @@ def _used_backoff_seconds(world: World) -> int:
     job, record = world.job, world.job.status.correlated_failure
     if record is None:
         return 0
-    failed_at = parse_time(job.status.pause.since) if job.status.pause and job.status.pause.since else world.now
+    failed_at = parse_time(job.status.backoff.since) if job.status.backoff and job.status.backoff.since else world.now
     reset_seconds = max(job.watching.restarts.window_seconds, RECURRENCE_SECONDS)
     has_expired = seconds_since(record.last_restart_time, failed_at) > reset_seconds
     # A custom script does not have to report steps.
@@ -139,10 +139,10 @@ def _remaining_backoff_seconds(world: World) -> int:
     return world.max_correlated_backoff_seconds - _used_backoff_seconds(world)
 
 
-def _begun(world: World, fault: Fault) -> Pause | None:
+def _begun(world: World, fault: Fault) -> RestartBackoff | None:
     window_seconds, before = world.job.watching.restarts.window_seconds, 0
-    for entry in reversed(world.job.status.ledger):
-        if not entry.site or seconds_since(entry.at, world.now) > window_seconds:
+    for entry in reversed(world.job.status.failure_history):
+        if not entry.correlated or seconds_since(entry.at, world.now) > window_seconds:
             break
         before += 1
     seconds = round(backoff_seconds(before, PAUSE_SECONDS, LONGEST_PAUSE_SECONDS))
@@ -158,9 +158,11 @@ def _begun(world: World, fault: Fault) -> Pause | None:
     return None
 
 
-def _pause(world: World, seconds: float, why: str, *, free: bool = False, again: bool = False) -> Pause:
+def _pause(world: World, seconds: float, why: str, *, free: bool = False, again: bool = False) -> RestartBackoff:
     until = timestamp(world.now + timedelta(seconds=seconds))
-    return Pause(since=timestamp(world.now), until=until, why=why, free=free, again=again)
+    return RestartBackoff(
+        since=timestamp(world.now), until=until, message=why, exempt_from_limit=free, repeated_failure=again
+    )
 
 
 def _many_jobs_fail(world: World) -> bool:

@@ -36,7 +36,7 @@ def leaving(world: World) -> Plan | None:
     actions = tuple(
         DeletePod(name=pod.name, uid=pod.uid, why=f"its node is about to go (taint {taint})") for pod, taint in going
     )
-    return say(world, status, status.state, Reason.LEAVING, message, actions=actions, urgent=True, recheck_after=1.0)
+    return say(world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0)
 
 
 def _starts(world: World) -> bool:
@@ -73,7 +73,7 @@ def last_checkpoint(world: World) -> str:
     grace = grace_seconds(job)
     for rank in ranks:
         well = rank.exit_code in (None, STOPPED_EXIT_CODE) and rank.phase not in TOO_EARLY
-        since = rank.unmoved_seconds if rank.exit_code is None else max(rank.unmoved_seconds, rank.silent_seconds)
+        since = rank.stalled_seconds if rank.exit_code is None else max(rank.stalled_seconds, rank.no_output_seconds)
         if not well or since > grace:
             return ""
     if _reconnects(world):

@@ -4,16 +4,16 @@ from collections.abc import Set
 from dataclasses import replace
 from datetime import timedelta
 
-from ciuic_api.reasons import HARDWARE, Reason
+from ciuic_api.reasons import HARDWARE_REASONS, Reason
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import (
     FINGERPRINT_MAX,
-    LEDGER_KEPT,
-    Budget,
+    RECENT_FAILURES,
     Failure,
+    FailureRecord,
     JobStatus,
-    LedgerEntry,
     Quarantined,
+    RestartBudget,
     State,
 )
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind
@@ -51,7 +51,7 @@ def failed(world: World) -> Plan | None:
     if of_ranks and _is_unclear(world, found):
         return keep_state(world)
     if found and (message := last_checkpoint(world)):
-        return say(world, status, status.state, Reason.LEAVING, message, recheck_after=1.0)
+        return say(world, status, status.state, Reason.DRAINING, message, recheck_after=1.0)
     return restart(world, status, _dated(world, found)) if found else None
 
 
@@ -71,7 +71,7 @@ def _is_unclear(world: World, found: list[Fault]) -> bool:
         if agent is not None and not agent.connected and agent.heard_seconds_ago < SETTLE_SECONDS:
             return True
     stopped = [
-        rank.unmoved_seconds
+        rank.stalled_seconds
         for report in world.reports.values()
         for rank in report.ranks
         if rank.exit_code == STOPPED_EXIT_CODE
@@ -84,10 +84,10 @@ def _is_unclear(world: World, found: list[Fault]) -> bool:
 def asked(world: World) -> Plan | None:
     """A restart by hand, also without watchdog. Of a job whose ranks do not run nothing is restarted for it."""
     status, wanted = world.job.status, world.job.restart_asked
-    if not wanted or wanted == status.restart_asked:
+    if not wanted or wanted == status.handled_restart_request:
         return None
     message = f"a restart was asked for ({wanted})"
-    fault = Fault(reason=Reason.RESTART_ASKED, slot=None, message=message, fingerprint="asked")
+    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, message=message, fingerprint="asked")
     return _anew(world, _noted(world, status, fault), fault)
 
 
@@ -132,11 +132,11 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
     job = world.job
     if (waits := paused(world, fault)) is not None:
         return waits
-    if job.status.pause is not None:  # what it waited for is no time in which nobody knew
-        waited = seconds_since(job.status.pause.since, world.now)
+    if job.status.backoff is not None:  # what it waited for is no time in which nobody knew
+        waited = seconds_since(job.status.backoff.since, world.now)
         since = fault.seconds_ago or waited  # what only Kubernetes says of a pod has no time of its own
         fault = replace(fault, seconds_ago=since, known_seconds_ago=max(fault.known_seconds_ago, waited))
-    fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, pause=None)
+    fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, backoff=None)
     if fault.free:
         status = record_correlated_failure(world, status)
     status = _noted(world, status, fault)
@@ -167,13 +167,13 @@ def hopeless(world: World, status: JobStatus, fault: Fault) -> Plan | None:
             f"more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s:"
             f" {fault.message}"
         )
-        return fail(world, status, Reason.RESTART_BUDGET_SPENT, message)
+        return fail(world, status, Reason.RESTART_LIMIT_EXCEEDED, message)
     return None
 
 
 def _anew(world: World, status: JobStatus, fault: Fault) -> Plan:
     counts = status.restarts
-    kind = "disruption" if not fault.counted else "hardware" if fault.reason in HARDWARE else "software"
+    kind = "disruption" if not fault.counted else "hardware" if fault.reason in HARDWARE_REASONS else "software"
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
     status = changed(next_attempt(world, status), restarts=counts.model_copy(update=updates))
     plan = say(
@@ -187,13 +187,13 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     now = timestamp(world.now)
     known = round(1000 * min(fault.known_seconds_ago, fault.seconds_ago))
     detected = round(1000 * fault.seconds_ago) - known
-    entry = LedgerEntry(
+    entry = FailureRecord(
         at=now,
         reason=str(fault.reason),
         fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
         kind=fault.kind,
-        counted=fault.counted,
-        site=fault.free or fault.nodes > 1,
+        counts_toward_limit=fault.counted,
+        correlated=fault.free or fault.nodes > 1,
         step=world.reached,
         slot=fault.slot,
         rank=fault.rank,
@@ -211,15 +211,15 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         node=fault.node,
         at=now,
         attempt=status.attempt,
-        evidence=fault.evidence,
+        diagnostics_uri=fault.evidence,
         detected_seconds=detected // 1000,
     )
-    ledger, before = status.ledger, status.last_failure
-    if ledger and before is not None and before.evidence is not None:
-        ledger = (*ledger[:-1], ledger[-1].model_copy(update={"evidence": before.evidence}))
-    status = changed(status, last_failure=failure, ledger=prune_history((*ledger, entry)))
+    ledger, before = status.failure_history, status.last_failure
+    if ledger and before is not None and before.diagnostics_uri is not None:
+        ledger = (*ledger[:-1], ledger[-1].model_copy(update={"diagnostics_uri": before.diagnostics_uri}))
+    status = changed(status, last_failure=failure, failure_history=prune_history((*ledger, entry)))
     if fault.checkpoint is not None:
-        bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, why=fault.message)
+        bad = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.message)
         status = changed(status, quarantined=(*status.quarantined, bad))
     return charged(world, status) if fault.counted else status
 
@@ -230,13 +230,13 @@ def charged(world: World, status: JobStatus) -> JobStatus:
     times = status.budget.times if status.budget is not None else ()
     # A time in the future means that the clock was set back. Its real age is unknown, so it does not count.
     recent = [time for time in times if 0 <= seconds_since(time, world.now) <= window_seconds]
-    return changed(status, budget=Budget(times=(*recent, timestamp(world.now))))
+    return changed(status, budget=RestartBudget(times=(*recent, timestamp(world.now))))
 
 
 def _crash_loop(world: World, status: JobStatus) -> str:
     """How often the same failure came while no attempt got further than the first of them, or more often different ones did:
     which rank of a thousand is the first to say something varies. Empty: that is no loop yet."""
-    return _got_nowhere(world, status, CRASH_LOOP_FAILURES) or _got_nowhere(world, status, LEDGER_KEPT, alike=False)
+    return _got_nowhere(world, status, CRASH_LOOP_FAILURES) or _got_nowhere(world, status, RECENT_FAILURES, alike=False)
 
 
 def _is_last_try(world: World, status: JobStatus, fault: Fault) -> bool:

@@ -11,7 +11,7 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Judgement
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import AgentState, Evidence, Stack
+from ciuic_api.wire.messages import AgentState, Diagnostics, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.plan_builders import say
@@ -56,19 +56,19 @@ def standstill(world: World) -> Standstill | None:
             if rank.exit_code == 0:
                 continue
             limit = world.limit_seconds(rank.phase)
-            if rank.exit_code is not None or rank.unmoved_seconds < limit:
+            if rank.exit_code is not None or rank.stalled_seconds < limit:
                 return None
-            if least is None or rank.unmoved_seconds / limit < least.seconds / least.limit_seconds:
-                least = Standstill(rank=rank.rank, phase=rank.phase, seconds=rank.unmoved_seconds, limit_seconds=limit)
+            if least is None or rank.stalled_seconds / limit < least.seconds / least.limit_seconds:
+                least = Standstill(rank=rank.rank, phase=rank.phase, seconds=rank.stalled_seconds, limit_seconds=limit)
     return least
 
 
 def may_last(world: World) -> bool:
     """A standstill that was seen, while some agent is late: nothing says that it is over before a rank moves."""
-    if world.job.status.evidence_since is None or all(agent.fresh for agent in world.heard.values()):
+    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.heard.values()):
         return False
     ranks = [rank for agent in world.heard.values() if agent.fresh for rank in agent.report.ranks]
-    return all(rank.exit_code == 0 or rank.unmoved_seconds >= world.limit_seconds(rank.phase) for rank in ranks)
+    return all(rank.exit_code == 0 or rank.stalled_seconds >= world.limit_seconds(rank.phase) for rank in ranks)
 
 
 def seconds_to_limit(world: World) -> float:
@@ -79,7 +79,7 @@ def seconds_to_limit(world: World) -> float:
         for rank in agent.report.ranks:
             if rank.exit_code is not None:
                 continue
-            left = world.limit_seconds(rank.phase) - rank.unmoved_seconds - agent.heard_seconds_ago
+            left = world.limit_seconds(rank.phase) - rank.stalled_seconds - agent.heard_seconds_ago
             if left > 0:
                 return left
     return 0.0
@@ -90,7 +90,7 @@ def hanging(world: World) -> Plan | None:
         status, evidence = evidence_of(world)
         if evidence is None:
             return asks(world, status, broken.message)
-        known = seconds_since(status.evidence_since, world.now)
+        known = seconds_since(status.diagnostics_request_time, world.now)
         return restart(
             world, status, replace(broken, known_seconds_ago=known, evidence=place_of(evidence, broken.slot))
         )
@@ -124,7 +124,7 @@ def hanging(world: World) -> Plan | None:
     if not job.ends_living_ranks(Judgement.HANG):
         message = f"{fault.message}; the watchdog's mode for hangs is Notify, nothing is restarted"
         return _stalled(world, status, message, fault)
-    known = seconds_since(status.evidence_since, world.now)
+    known = seconds_since(status.diagnostics_request_time, world.now)
     place = place_of(evidence, fault.slot)
     fault = replace(fault, seconds_ago=found.seconds, known_seconds_ago=known, evidence=place)
     return restart(world, status, fault)
@@ -138,44 +138,45 @@ def _beside_a_broken_gpu(world: World) -> Fault | None:
     for fault in broken_gpus(world):
         beside = world.reports[fault.slot].ranks if fault.slot is not None else ()
         living = (rank for rank in beside if rank.exit_code is None)
-        still = [rank.unmoved_seconds for rank in living if rank.unmoved_seconds >= world.limit_seconds(rank.phase)]
+        still = [rank.stalled_seconds for rank in living if rank.stalled_seconds >= world.limit_seconds(rank.phase)]
         if still or world.quiet_seconds >= gpu_faults.QUIET_SECONDS:
             return replace(fault, seconds_ago=max(still, default=world.quiet_seconds))
     return None
 
 
-def evidence_of(world: World) -> tuple[JobStatus, dict[int, Evidence] | None]:
+def evidence_of(world: World) -> tuple[JobStatus, dict[int, Diagnostics] | None]:
     """What was kept of ranks that are to be restarted for what they do not do, by slot, and the status with the question for it.
 
     None while it is collected: by all, or for EVIDENCE_SECONDS.
     """
     status = world.job.status
-    if status.evidence_since is None:
-        number = status.evidence_number + 1
-        return changed(status, evidence_number=number, evidence_since=timestamp(world.now)), None
-    asked = (status.attempt, status.evidence_number)
+    if status.diagnostics_request_time is None:
+        number = status.diagnostics_request_id + 1
+        return changed(status, diagnostics_request_id=number, diagnostics_request_time=timestamp(world.now)), None
+    asked = (status.attempt, status.diagnostics_request_id)
     found = {
-        slot: report.evidence
+        slot: report.diagnostics
         for slot, report in world.reports.items()
-        if report.evidence is not None and (report.evidence.attempt, report.evidence.number) == asked
+        if report.diagnostics is not None and (report.diagnostics.attempt, report.diagnostics.request_id) == asked
     }
     # Less than none have passed when the clock was put back: then it is decided without the rest.
     waits = (
-        len(found) < world.job.spec.nodes and 0 <= seconds_since(status.evidence_since, world.now) < EVIDENCE_SECONDS
+        len(found) < world.job.spec.nodes
+        and 0 <= seconds_since(status.diagnostics_request_time, world.now) < EVIDENCE_SECONDS
     )
     return status, None if waits else found
 
 
-def place_of(evidence: Mapping[int, Evidence], slot: int | None) -> str | None:
+def place_of(evidence: Mapping[int, Diagnostics], slot: int | None) -> str | None:
     """Where it can be read: that of the slot at fault before any other."""
-    places = {of: one.place for of, one in evidence.items() if one.place}
+    places = {of: one.uri for of, one in evidence.items() if one.uri}
     own = places.get(slot) if slot is not None else None
     return own or next(iter(places.values()), None)
 
 
 def asks(world: World, status: JobStatus, said: str) -> Plan:
     """For stacks, in `status`. What is said of the standstill, and to whom, waits for them."""
-    new = status.evidence_number != world.job.status.evidence_number
+    new = status.diagnostics_request_id != world.job.status.diagnostics_request_id
     message = f"{said}; stacks are being collected"
     return say(world, status, status.state, Reason.STALLED, message, urgent=new, warning=True, recheck_after=1.0)
 
@@ -187,7 +188,7 @@ def _stalled(world: World, status: JobStatus, message: str, fault: Fault | None 
         reason, place = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
         before = held(status, ConditionKind.STALLED)
         if before is not None and before.reason == Reason.STALLED:  # what was open is settled, and that is news
-            status, place = without(status, before), place | {"evidence": before.evidence}
+            status, place = without(status, before), place | {"evidence": before.diagnostics_uri}
     status = with_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **place)
     return say(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
 
@@ -226,12 +227,14 @@ def _driver_fault(world: World, said: str, verdict: hang_attribution.Culprit | N
 def _network_fault(world: World, found: Standstill, said: str) -> Fault | None:
     """Ranks that do not reach each other wait, whoever's stack stands out."""
     status = world.job.status
-    before = [one for one in status.ledger if one.reason == Reason.PODS_APART and one.step >= world.reached]
+    before = [
+        one for one in status.failure_history if one.reason == Reason.NETWORK_PARTITION and one.step >= world.reached
+    ]
     # A cut that was seen before may have lasted since then.
     apart = cut(world, found.seconds, math.inf if before else found.limit_seconds)
     if apart is None:
         return None
-    fault = Fault(reason=Reason.PODS_APART, slot=None, message="", fingerprint="apart")
+    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, message="", fingerprint="apart")
     pod = world.current[apart.alone] if apart.alone is not None else None
     tried = {one.node for one in before if pod is not None and one.slot == pod.slot}
     if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):

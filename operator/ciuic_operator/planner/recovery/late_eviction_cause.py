@@ -16,7 +16,7 @@ from .failure_policy import charged, hopeless
 
 def explained(world: World) -> Plan | None:
     status = world.job.status
-    entry, failure = status.ledger[-1] if status.ledger else None, status.last_failure
+    entry, failure = status.failure_history[-1] if status.failure_history else None, status.last_failure
     if entry is None or failure is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
         return None
     dead = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
@@ -27,7 +27,7 @@ def explained(world: World) -> Plan | None:
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
     status = changed(
         charged(world, status),
-        ledger=(*status.ledger[:-1], entry.model_copy(update=told)),
+        failure_history=(*status.failure_history[:-1], entry.model_copy(update=told)),
         last_failure=why,
         restarts=status.restarts.model_copy(update=counts),
     )

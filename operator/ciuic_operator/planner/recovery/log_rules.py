@@ -39,15 +39,15 @@ def _acted(world: World, finding: Finding) -> Plan:
         status, evidence = evidence_of(world)
         if evidence is None:
             return asks(world, status, finding.message)
-        place, known = place_of(evidence, finding.slot), seconds_since(status.evidence_since, world.now)
+        place, known = place_of(evidence, finding.slot), seconds_since(status.diagnostics_request_time, world.now)
     pod = world.current.get(finding.slot) if finding.slot is not None else None
     fault = Fault(
-        reason=Reason.LOG_RULE,
+        reason=Reason.LOG_RULE_TRIGGERED,
         slot=finding.slot,
         rank=finding.rank,
         node=pod.node if pod is not None else None,
         message=finding.message,
-        fingerprint=f"{Reason.LOG_RULE}/{finding.rule.name}",
+        fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
         kind=finding.kind,
         seconds_ago=finding.seconds_ago,
         known_seconds_ago=known,

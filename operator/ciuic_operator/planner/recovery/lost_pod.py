@@ -16,12 +16,12 @@ from .failure_policy import lost_at_once, restart
 def lost(world: World) -> Plan | None:
     status, failure = world.job.status, world.job.status.last_failure
     found = lost_pods(world)
-    if not found and failure is not None and failure.reason == Reason.POD_LOST and not status.released:
+    if not found and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
         # It was blamed for ranks that failed beside it, and nobody has heard it since.
         found = tuple(one for one in lost_pods(world, SILENT_SECONDS) if one.pod.slot == failure.slot)
     if not found:
         return None
-    if status.released:
+    if status.ranks_started:
         return restart(world, status, lost_at_once(found))
     actions = tuple(DeletePod(name=one.pod.name, uid=one.pod.uid, why="nobody hears it") for one in found)
     status, _, note = leaves_node(world, status, lost_at_once(found))

@@ -7,7 +7,7 @@ is to leave out stays in the status until it is released, then in its link of th
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus, RollbackWanted
+from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.wire.messages import Rollback
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.status import changed
@@ -27,9 +27,11 @@ def diverged(world: World) -> Plan | None:
     if asked is None:
         return None
     if asked.to_step is None:
-        return given_up(world, _fault(Reason.DIVERGED, asked), asked.why)
+        return given_up(world, _fault(Reason.DIVERGED, asked), asked.message)
     if _is_spent(world):
-        message = f"{asked.why}; going back {ROLLBACKS_ALLOWED} times did not help: lower training.learningRate.peak"
+        message = (
+            f"{asked.message}; going back {ROLLBACKS_ALLOWED} times did not help: lower training.learningRate.peak"
+        )
         return given_up(world, _fault(Reason.DIVERGED, asked), message)
     plan = restart(world, status, _fault(Reason.ROLLED_BACK, asked))
     if plan.status.attempt == status.attempt:
@@ -45,17 +47,17 @@ def goes_back(status: JobStatus, asked: Rollback) -> JobStatus:
     """The next attempt does."""
     if asked.to_step is None:
         return status
-    wanted = RollbackWanted(to_step=asked.to_step, skip=as_skipped(asked.skip) if asked.skip is not None else None)
+    wanted = PendingRollback(to_step=asked.to_step, skip=as_skipped(asked.skip) if asked.skip is not None else None)
     return changed(status, rollback=wanted, rollbacks=status.rollbacks + 1)
 
 
 def _fault(reason: Reason, asked: Rollback) -> Fault:
-    return Fault(reason=reason, slot=None, message=asked.why, fingerprint=str(reason))
+    return Fault(reason=reason, slot=None, message=asked.message, fingerprint=str(reason))
 
 
 def _is_spent(world: World) -> bool:
     """Since the job was resumed: what was corrected meanwhile has its own chances."""
     status = world.job.status
-    since = [entry for entry in status.ledger if entry.at >= (status.started_at or "")]
+    since = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
     before = [entry.step for entry in since if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
     return len(before) == ROLLBACKS_ALLOWED and world.reached - before[0] < PROGRESS_STEPS

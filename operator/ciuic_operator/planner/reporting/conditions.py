@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import FINDINGS_KEPT, TERMINAL, Failure, JobStatus, State
-from ciuic_api.wire.messages import Remark, RemarkReason
+from ciuic_api.status.job import MAX_FINDINGS, TERMINAL, Failure, JobStatus, State
+from ciuic_api.wire.messages import RankWarning, WarningReason
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import Notice, with_warning
 from ciuic_operator.core.status import held
@@ -16,8 +16,8 @@ from ciuic_operator.diagnosis.stragglers import told
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
 
-GUARD_REMARKS = frozenset({RemarkReason.STEP_SKIPPED, RemarkReason.LEARNING_RATE_LOWERED})
-PRECISION_REMARKS = frozenset({RemarkReason.PRECISION_UNAVAILABLE})
+GUARD_REMARKS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
+PRECISION_REMARKS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
 RECENT_STEPS = 128
 """As long as the guards remember a bad step."""
 
@@ -25,16 +25,16 @@ RECENT_STEPS = 128
 def with_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_unknown_receivers(world)))
     plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_ignored(world)))
-    plan = with_warning(world, plan, ConditionKind.LOG_RULE, _log_rules(world))
-    plan = with_warning(world, plan, ConditionKind.RESOURCES_SHORT, _shortages(world))
+    plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _log_rules(world))
+    plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _shortages(world))
     plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _gpus(world))
     plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.trouble(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.STEPS_SKIPPED, Notice(_remarks(world, GUARD_REMARKS, RECENT_STEPS)))
     plan = with_warning(world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_precision(world, plan.status)))
     plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _slow_rank(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.PODS_APART, _apart(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.AGENTS_ELSEWHERE, Notice(_agents_elsewhere(world)))
-    if not (plan.status.released and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
+    plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _apart(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_agents_elsewhere(world)))
+    if not (plan.status.ranks_started and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
         # An operator that has just started has to listen for as long as the one before, to know.
         plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _unheard(world, plan))
     return _with_evidence(world, plan)
@@ -48,11 +48,15 @@ def _with_evidence(world: World, plan: Plan) -> Plan:
         (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the standstill"),
     ]
     for known, found, what in kept:
-        if found is None or found.evidence is None or (known is not None and known.evidence == found.evidence):
+        if (
+            found is None
+            or found.diagnostics_uri is None
+            or (known is not None and known.diagnostics_uri == found.diagnostics_uri)
+        ):
             continue
         attempt = found.attempt if isinstance(found, Failure) else after.attempt
-        message = f"what was kept of {what} of attempt {attempt} lies in {found.evidence}"
-        event = EmitEvent(reason=Reason.named(found.reason), message=message)
+        message = f"what was kept of {what} of attempt {attempt} lies in {found.diagnostics_uri}"
+        event = EmitEvent(reason=Reason.parse(found.reason), message=message)
         plan = replace(plan, actions=(*plan.actions, event))
     return plan
 
@@ -96,13 +100,13 @@ def _log_rules(world: World) -> Notice:
 
 def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice:
     """Join the first few messages, which are keyed by the identifier of their finding."""
-    keys = tuple(messages)[:FINDINGS_KEPT]
+    keys = tuple(messages)[:MAX_FINDINGS]
     return Notice("; ".join(messages[key] for key in keys), slot, rank, keys)
 
 
 def _shortages(world: World) -> Notice:
     """Of the first pod that tells of one: how many others do changes by the second."""
-    short = [(slot, report.shortages) for slot, report in world.reports.items() if report.shortages]
+    short = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
     if not short:
         return Notice()
     slot, sentences = short[0]
@@ -130,14 +134,14 @@ def _gpus(world: World) -> Notice:
 def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
     """What rank 0 said of these, in the attempt that runs. Within so many steps, where that is given."""
     first, status = world.reports.get(0), world.job.status
-    if first is None or not status.released or first.attempt != status.attempt:
+    if first is None or not status.ranks_started or first.attempt != status.attempt:
         return ""
     now = max((rank.step for rank in first.ranks), default=0)
 
-    def is_recent(remark: Remark) -> bool:
+    def is_recent(remark: RankWarning) -> bool:
         return steps is None or now - remark.step <= steps
 
-    return "; ".join(one.message for one in first.remarks if one.reason in reasons and is_recent(one))
+    return "; ".join(one.message for one in first.warnings if one.reason in reasons and is_recent(one))
 
 
 def _precision(world: World, status: JobStatus) -> str:
@@ -165,7 +169,7 @@ def _slow_rank(world: World, status: JobStatus) -> Notice:
 
 def _unheard(world: World, plan: Plan) -> Notice:
     """Beside ranks that run. Those that are to start wait for it, which says so. Without numbers, which change by the second."""
-    runs = plan.status.released and plan.status.state not in TERMINAL
+    runs = plan.status.ranks_started and plan.status.state not in TERMINAL
     unheard = unheard_pods(world) if runs else []
     if not unheard:
         return Notice()
@@ -180,9 +184,9 @@ def _unheard(world: World, plan: Plan) -> Notice:
 
 def _apart(world: World, status: JobStatus) -> Notice:
     """Long before ranks that wait for each other count as hanging, which takes ten minutes at their first start."""
-    if not status.released:
+    if not status.ranks_started:
         return Notice()
-    before, found = held(status, ConditionKind.PODS_APART), apart(world, UNREACHABLE_SECONDS)
+    before, found = held(status, ConditionKind.NETWORK_PARTITION), apart(world, UNREACHABLE_SECONDS)
     if before is not None and (found is not None or world.silent):
         return Notice(before.message, before.slot)  # of several pairs another one would be news each time
     if found is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in found.slots):

@@ -6,8 +6,8 @@ from datetime import datetime
 
 from ciuic_api.conditions import ConditionKind, UploadHealth
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, CheckpointSeen, Condition, Failure, JobStatus, State
-from ciuic_api.wire.lineage import CheckpointId, counts, on_lineage
+from ciuic_api.status.job import TERMINAL, Condition, Failure, JobStatus, ObservedCheckpoint, State
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report, Tier
 from ciuic_operator.core.goodput import milliseconds_since
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
@@ -41,8 +41,8 @@ def observed(world: World) -> JobStatus:
     connected = sum(agent.connected for agent in world.heard.values())
     ready = f"{connected}/{world.job.spec.nodes}"
     status = set_observed_generation(changed(status, ready=ready), world.job.generation)
-    if not status.released:
-        status = changed(status, restart_asked=world.job.restart_asked)  # the ranks to come run anew anyhow
+    if not status.ranks_started:
+        status = changed(status, handled_restart_request=world.job.restart_asked)  # the ranks to come run anew anyhow
     now_running = world.running
     if world.completed is not None:
         status = changed(status, highest_step=max(status.highest_step, world.completed))
@@ -53,7 +53,9 @@ def observed(world: World) -> JobStatus:
     status = _with_checkpoints(world, status, {**held, **reports})
     status = _with_paces(world, status, now_running)
     status = _with_evidence(status, reports)
-    status = changed(status, slow_rank=judged(status.slow_rank, now_running, world.now) if status.released else None)
+    status = changed(
+        status, slow_rank=judged(status.slow_rank, now_running, world.now) if status.ranks_started else None
+    )
     everybody = connected == world.job.spec.nodes
     if not everybody and world.hub_started_seconds_ago < RECONNECT_SECONDS:
         return status  # the operator has just started: agents that have not connected again are not lost
@@ -138,26 +140,26 @@ def _with_checkpoints(world: World, status: JobStatus, reports: dict[int, Report
     if status.attempt == 0:
         return status
     run = reports[0].run if 0 in reports else None
-    tip = status.attempt if status.released else status.parent
+    tip = status.attempt if status.ranks_started else status.parent
     if tip is None:
         return status
     attempts = known_attempts(status, run)
     committed = list(run.manifests) if run is not None else []
     if 0 in reports and reports[0].upload.committed is not None:
         committed.append(reports[0].upload.committed)
-    best = next(iter(on_lineage(committed, tip, attempts)), None)
+    best = next(iter(filter_by_lineage(committed, tip, attempts)), None)
     known = status.last_committed
-    given_up = known is not None and not counts(CheckpointId(known.step, known.attempt), tip, attempts)
+    given_up = known is not None and not is_on_lineage(CheckpointId(known.step, known.attempt), tip, attempts)
     if best is not None and (known is None or best.step > known.step or given_up):
         status = changed(status, last_committed=_seen(best, Tier.S3, world))
     nodes = world.job.spec.nodes
     if len(reports) == nodes or (len(world.current) < nodes and not world.reconnecting):
-        held = next(iter(on_lineage(sound_copies(status, reports, nodes), tip, attempts)), None)
+        held = next(iter(filter_by_lineage(sound_copies(status, reports, nodes), tip, attempts)), None)
         status = changed(status, last_checkpoint=_newest(world, status, held))
     return status
 
 
-def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> CheckpointSeen | None:
+def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> ObservedCheckpoint | None:
     """Of what every slot holds in memory now and what is in S3. Memory that is gone with its pod does not count."""
     committed, known = status.last_committed, status.last_checkpoint
     if held is None or (committed is not None and committed.step >= held.step):
@@ -168,20 +170,20 @@ def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> Check
 
 def _with_paces(world: World, status: JobStatus, reports: list[Report]) -> JobStatus:
     key = pace_key(world.job.spec)
-    known = status.paces if status.paces_of == key else ()
-    return changed(status, paces=learned(known, reports), paces_of=key)
+    known = status.phase_durations if status.phase_durations_hash == key else ()
+    return changed(status, phase_durations=learned(known, reports), phase_durations_hash=key)
 
 
 def _with_evidence(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
     """What an agent kept of the newest failure, or of ranks that stand still, is known a moment later, and that of the slot at
     fault perhaps last. What was kept of an earlier standstill of the same attempt is of something else."""
-    failure, stalled, number = status.last_failure, held(status, ConditionKind.STALLED), status.evidence_number
+    failure, stalled, number = status.last_failure, held(status, ConditionKind.STALLED), status.diagnostics_request_id
     if failure is not None:
         numbers = {0, number} if failure.reason in (*JUDGED, Reason.GPU_FAULT) else {0}
         if place := _place_in(reports, failure, failure.attempt, numbers):
-            status = changed(status, last_failure=failure.model_copy(update={"evidence": place}))
+            status = changed(status, last_failure=failure.model_copy(update={"diagnostics_uri": place}))
     if stalled is not None and (place := _place_in(reports, stalled, status.attempt, {number})):
-        found = stalled.model_copy(update={"evidence": place})
+        found = stalled.model_copy(update={"diagnostics_uri": place})
         status = changed(status, conditions=tuple(found if one is stalled else one for one in status.conditions))
     return status
 
@@ -189,17 +191,17 @@ def _with_evidence(status: JobStatus, reports: Mapping[int, Report]) -> JobStatu
 def _place_in(reports: Mapping[int, Report], of: Failure | Condition, attempt: int, numbers: Set[int]) -> str | None:
     """None: there is none yet, or no better one."""
     kept = {
-        slot: report.evidence
+        slot: report.diagnostics
         for slot, report in reports.items()
-        if report.evidence is not None
-        and (report.evidence.attempt, report.evidence.number in numbers) == (attempt, True)
-        and (of.evidence is None or slot == of.slot)
+        if report.diagnostics is not None
+        and (report.diagnostics.attempt, report.diagnostics.request_id in numbers) == (attempt, True)
+        and (of.diagnostics_uri is None or slot == of.slot)
     }
     return place_of(kept, of.slot)
 
 
-def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> CheckpointSeen:
-    return CheckpointSeen(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
+def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> ObservedCheckpoint:
+    return ObservedCheckpoint(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
 
 
 def running(world: World) -> Plan:
@@ -207,11 +209,13 @@ def running(world: World) -> Plan:
     status = world.job.status
     if world.reconnecting or may_last(world):
         return keep_state(world)
-    if status.evidence_since is not None:  # what was kept is of a standstill that is over, and of no failure to come
-        status = changed(status, evidence_number=status.evidence_number + 1)
+    if (
+        status.diagnostics_request_time is not None
+    ):  # what was kept is of a standstill that is over, and of no failure to come
+        status = changed(status, diagnostics_request_id=status.diagnostics_request_id + 1)
     status = settled(world, status)
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= PROVEN_SECONDS:
-        status = changed(status, proven=True)
+        status = changed(status, min_uptime_reached=True)
     if status.state is State.RUNNING or _is_moving(world, status):
         message = f"{_who(world)} train, attempt {status.attempt}"
         soon = min(seconds_to_limit(world), seconds_to_silence(world))
@@ -219,10 +223,10 @@ def running(world: World) -> Plan:
         return say(
             world, _recovered(world, status), State.RUNNING, Reason.TRAINING, message, recheck_after=recheck_after
         )
-    reason, message = Reason.named(status.reason), status.message
+    reason, message = Reason.parse(status.reason), status.message
     if waits := _waits_for_checkpoint(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, waits
-    elif reason in (Reason.STALLED, Reason.SITE_FAULT, Reason.WAITING_FOR_CHECKPOINT):  # its ranks move again
+    elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # its ranks move again
         reason, message = Reason.RESTORING, f"attempt {status.attempt} starts"
     return say(world, status, status.state, reason, message, recheck_after=5.0)
 
@@ -237,9 +241,9 @@ def _who(world: World) -> str:
 def _waits_for_checkpoint(world: World) -> str:
     """Of the first pod that has waited for long; empty while none has."""
     for slot, report in sorted(world.reports.items()):
-        waits = report.restore_waits
+        waits = report.restore_wait
         if waits is not None and waits.seconds > STALE_SECONDS:
-            return f"no rank trains yet: {waits.why} ({world.current[slot].place})"
+            return f"no rank trains yet: {waits.message} ({world.current[slot].place})"
     return ""
 
 
@@ -264,5 +268,5 @@ def _recovered(world: World, status: JobStatus) -> JobStatus:
         return status
     if status.attempt != failure.attempt + 1:
         return status  # a suspension came between, and what that took is no recovery
-    seconds = milliseconds_since(status.ledger[-1].failed_at or failure.at, world.now) // 1000
+    seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
     return changed(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

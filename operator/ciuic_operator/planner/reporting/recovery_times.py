@@ -6,10 +6,10 @@ Not a rule: `plan` calls it with what the rules decided. Levels only; what it ne
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.goodput import STAGES, Account, Stages
-from ciuic_api.status.job import TERMINAL, JobStatus, LedgerEntry, State
+from ciuic_api.status.goodput import STAGES, Goodput, Stages
+from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import LOADING, AgentState, Tier
+from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
 from ciuic_operator.core import goodput as accounts
 from ciuic_operator.core.model import Plan, World, completed_step
 from ciuic_operator.core.status import changed
@@ -39,10 +39,10 @@ def accounted(world: World, decided: Plan) -> Plan:
 
 def _lost(world: World, before: JobStatus, after: JobStatus) -> int | None:
     """Steps to be done again, in the plan that lets ranks go; None in all others, and of a command."""
-    if before.released or not after.released or world.job.spec.training is None:
+    if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
         return None
     step = after.restored.step if after.restored is not None else 0
-    return accounts.lost_steps(before.account, step) if before.account is not None else 0
+    return accounts.lost_steps(before.goodput, step) if before.goodput is not None else 0
 
 
 def _with_mistake(world: World, after: JobStatus) -> JobStatus:
@@ -51,21 +51,25 @@ def _with_mistake(world: World, after: JobStatus) -> JobStatus:
     Not so after PodLost, nor GpuFault, beside which ranks often have failed: there a late report tells of a step that was made
     before, and a restart that was right would be called a mistake.
     """
-    entry = after.ledger[-1] if after.ledger else None
-    if entry is None or entry.mistaken or entry.reason not in JUDGED or after.attempt != entry.attempt + 1:
+    entry = after.failure_history[-1] if after.failure_history else None
+    if entry is None or entry.false_positive or entry.reason not in JUDGED or after.attempt != entry.attempt + 1:
         return after
-    if entry.reason == Reason.LOG_RULE and entry.slot is not None:
+    if entry.reason == Reason.LOG_RULE_TRIGGERED and entry.slot is not None:
         return after  # for a line that was printed there: ranks may well move beside such a fault
     reports = [report for report in world.reports.values() if report.attempt == entry.attempt]
     if len(reports) < world.job.spec.nodes or (completed_step(reports) or 0) <= entry.step:
         return after
-    counts = after.restarts.model_copy(update={"mistaken": after.restarts.mistaken + 1})
-    return changed(after, restarts=counts, ledger=(*after.ledger[:-1], entry.model_copy(update={"mistaken": True})))
+    counts = after.restarts.model_copy(update={"false_positive": after.restarts.false_positive + 1})
+    return changed(
+        after,
+        restarts=counts,
+        failure_history=(*after.failure_history[:-1], entry.model_copy(update={"false_positive": True})),
+    )
 
 
 def _with_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatus:
     """The newest failure with what is known of its recovery by now."""
-    entry = after.ledger[-1] if after.ledger else None
+    entry = after.failure_history[-1] if after.failure_history else None
     if entry is None or entry.recovered or (known := entry.stages) is None or (failed_at := entry.failed_at) is None:
         return after
     if after.attempt != entry.attempt + 1:
@@ -76,7 +80,7 @@ def _with_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatu
     over = _stages_over(world, after)
     stages = _stages(known, over, accounts.milliseconds_since(failed_at, world.now))
     entry = entry.model_copy(update={"stages": stages, "recovered": over == len(STAGES)})
-    return changed(after, ledger=(*after.ledger[:-1], entry))
+    return changed(after, failure_history=(*after.failure_history[:-1], entry))
 
 
 def _tier(world: World, after: JobStatus) -> Tier:
@@ -91,15 +95,15 @@ def _tier(world: World, after: JobStatus) -> Tier:
 def _stages_over(world: World, after: JobStatus) -> int:
     """How many of STAGES are over. Each of them implies those before it."""
     reports = world.reports.values()
-    if after.state in (State.RUNNING, State.COMPLETE) and after.released:
+    if after.state in (State.RUNNING, State.COMPLETE) and after.ranks_started:
         return len(STAGES)
     if any(report.attempt != after.attempt or report.state is AgentState.KILLING for report in reports):
         return STAGES.index("kill")
-    if not after.released:
+    if not after.ranks_started:
         return STAGES.index("pods")
     if len(reports) < world.job.spec.nodes or any(report.state not in LAUNCHED for report in reports):
         return STAGES.index("restore")
-    if any(rank.phase in LOADING for report in reports for rank in report.ranks):
+    if any(rank.phase in LOADING_PHASES for report in reports for rank in report.ranks):
         return STAGES.index("start")
     return STAGES.index("first_step")
 
@@ -114,7 +118,7 @@ def _stages(known: Stages, over: int, since_failure: int) -> Stages:
 
 
 def _newest_stages(status: JobStatus) -> Stages | None:
-    return status.ledger[-1].stages if status.ledger else None
+    return status.failure_history[-1].stages if status.failure_history else None
 
 
 # ---- time
@@ -122,42 +126,42 @@ def _newest_stages(status: JobStatus) -> Stages | None:
 
 def _trains_again(before: JobStatus, after: JobStatus) -> bool:
     """The first step of an attempt is seen: from here on time is kept."""
-    if before.account is None or after.account is None:
+    if before.goodput is None or after.goodput is None:
         return False
-    return before.account.attempt != after.account.attempt == after.attempt
+    return before.goodput.attempt != after.goodput.attempt == after.attempt
 
 
 def _with_account(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
-    account, completed = before.account, world.completed or 0
+    account, completed = before.goodput, world.completed or 0
     if account is None:
-        if not after.released:
+        if not after.ranks_started:
             return after
         start = after.restored.step if after.restored is not None else 0
         account = accounts.opened(world.now, max(start, completed))
     failure = _failure_of_this_pass(before, after)
     until = accounts.parse_moment(failure.failed_at) if failure is not None and failure.failed_at else world.now
     account = accounts.stepped(account, before.attempt, completed, until)
-    if after.released and not before.released:
+    if after.ranks_started and not before.ranks_started:
         account = accounts.resumed(account, world.now)
         account = accounts.rolled_back(account, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
         account = accounts.suspended(account, world.now)
     if after.state is State.COMPLETE and len(account.marks) == 1:  # there was nothing left to train
-        return changed(after, account=account)
-    at = account.marks[-1].at if _is_training(account, after) else accounts.clock(account, world.now)
+        return changed(after, goodput=account)
+    at = account.marks[-1].elapsed_milliseconds if _is_training(account, after) else accounts.clock(account, world.now)
     return changed(
-        after, account=account, ettr=accounts.ettr(account, at), ettr_last_hour=accounts.ettr_last_hour(account, at)
+        after, goodput=account, ettr=accounts.ettr(account, at), ettr_last_hour=accounts.ettr_last_hour(account, at)
     )
 
 
-def _failure_of_this_pass(before: JobStatus, after: JobStatus) -> LedgerEntry | None:
+def _failure_of_this_pass(before: JobStatus, after: JobStatus) -> FailureRecord | None:
     """Each failure has an attempt of its own."""
-    newest = after.ledger[-1] if after.ledger else None
-    known = before.ledger[-1].attempt if before.ledger else 0
+    newest = after.failure_history[-1] if after.failure_history else None
+    known = before.failure_history[-1].attempt if before.failure_history else 0
     return newest if newest is not None and newest.attempt > known else None
 
 
-def _is_training(account: Account, after: JobStatus) -> bool:
+def _is_training(account: Goodput, after: JobStatus) -> bool:
     """Between two steps the share is the one at the last of them: time that may yet be kept is not called lost."""
-    steps_on = after.state in (State.RUNNING, State.COMPLETE) and after.evidence_since is None
+    steps_on = after.state in (State.RUNNING, State.COMPLETE) and after.diagnostics_request_time is None
     return steps_on and account.attempt == after.attempt

@@ -23,9 +23,11 @@ RESTARTING = Alert(
     rank=3,
     node="n1",
     step=40,
-    evidence="s3://ckpt/runs/team/tiny/evidence/2",
+    diagnostics_uri="s3://ckpt/runs/team/tiny/evidence/2",
 )
-RECOVERED = replace(RESTARTING, kind=AlertKind.RECOVERED, message="", kept_step=36, seconds=4, evidence=None)
+RECOVERED = replace(
+    RESTARTING, kind=AlertKind.RECOVERED, message="", checkpoint_step=36, seconds=4, diagnostics_uri=None
+)
 COMPLETE = replace(
     RECOVERED, kind=AlertKind.COMPLETE, reason="Completed", seconds=8000, slot=None, rank=None, node=None
 )
@@ -34,13 +36,13 @@ FAILED = replace(
     kind=AlertKind.FAILED,
     reason="WatchdogOff",
     message="m",
-    kept_step=36,
+    checkpoint_step=36,
     seconds=8000,
     rank=None,
     node=None,
 )
 WAITING = replace(RESTARTING, kind=AlertKind.WAITING, reason="Unschedulable", message="0/3 nodes", slot=None, rank=None)
-FRESH = replace(RESTARTING, kind=AlertKind.CHECKPOINT_STALE, over=True, reason="CheckpointStale", message="")
+FRESH = replace(RESTARTING, kind=AlertKind.CHECKPOINT_STALE, resolved=True, reason="CheckpointStale", message="")
 
 
 def message(*alerts: Alert, language: str = "en", dropped: int = 0) -> Message:

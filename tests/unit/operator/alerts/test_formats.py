@@ -19,16 +19,16 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.remediation import STEPS
+from ciuic_api.remediation import REMEDIATIONS
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.alerts.formats import FORMATS
-from ciuic_operator.alerts.formats.http import Answer, Outcome, Outgoing
-from ciuic_operator.alerts.formats.truncation import plain, shortened
+from ciuic_operator.alerts.formats.http import Outcome, Request, Response
+from ciuic_operator.alerts.formats.truncation import escape_markdown, truncate_utf8
 from ciuic_operator.alerts.locale_en import ENGLISH
 from ciuic_operator.alerts.locale_zh import CHINESE
 from ciuic_operator.alerts.model import Message
-from ciuic_operator.alerts.redaction import Secrets, problem, redacted
-from ciuic_operator.alerts.render import Words, span, told
+from ciuic_operator.alerts.redaction import Secrets, redact, validate_secrets
+from ciuic_operator.alerts.render import Locale, format_duration, render_alert
 from ciuic_operator.core.receivers import ReceiverType
 from tests.unit.operator.alerts.samples import (
     COMPLETE,
@@ -47,8 +47,8 @@ SECRETS = Secrets("https://chat.example/robot/send?access_token=0123456789abcdef
 CHATS = (ReceiverType.WECOM, ReceiverType.DINGTALK, ReceiverType.FEISHU, ReceiverType.SLACK)
 
 
-def compose(kind: ReceiverType, what: Message, secrets: Secrets = SECRETS) -> Outgoing:
-    return FORMATS[kind].compose(what, secrets, NOW)
+def compose(kind: ReceiverType, what: Message, secrets: Secrets = SECRETS) -> Request:
+    return FORMATS[kind].build_request(what, secrets, NOW)
 
 
 def body(kind: ReceiverType, what: Message) -> Any:
@@ -109,7 +109,7 @@ class TestLimits:
     @pytest.mark.parametrize("text", ["abc", "内存不足", "a内b存c", "🙂🙂🙂"])
     def test_shortened_text_is_whole_utf8(self, text: str) -> None:
         for limit in range(3, 20):
-            cut = shortened(text, limit)
+            cut = truncate_utf8(text, limit)
             assert len(cut.encode()) <= limit and (cut == text or cut.endswith("…"))
             assert text.startswith(cut.rstrip("…"))
 
@@ -145,19 +145,19 @@ class TestEscapes:
     @pytest.mark.parametrize("kind", [*CHATS, ReceiverType.ALERTMANAGER])
     def test_bare_links_and_mentions_are_defanged(self, kind: ReceiverType) -> None:
         hostile = "https://evil.test dingtalk://open www.evil.test evil.test/login 请看evil.com @all <!here>"
-        text = compose(kind, message(replace(RESTARTING, message=hostile, evidence=hostile))).body.decode()
+        text = compose(kind, message(replace(RESTARTING, message=hostile, diagnostics_uri=hostile))).body.decode()
         assert "evil" in text and not re.search(r"://|evil\.|@|<!", text)
 
     def test_html_entities_cannot_spell_a_link(self) -> None:
-        assert "&" not in plain("https&colon;//evil&#46;test")
+        assert "&" not in escape_markdown("https&colon;//evil&#46;test")
 
     def test_paths_and_resource_names_are_not_defanged(self) -> None:
         text = "torch.cuda.OutOfMemoryError in /lib/python3.12/train.py, nvidia.com/gpu, s3://bucket/run"
-        assert plain(text) == text
+        assert escape_markdown(text) == text
 
     def test_plain_keeps_what_people_search_for(self) -> None:
         assert (
-            plain("CUDA error: out of memory (cuda_kernel, step 40): 0x7f!")
+            escape_markdown("CUDA error: out of memory (cuda_kernel, step 40): 0x7f!")
             == "CUDA error: out of memory (cuda_kernel, step 40): 0x7f!"
         )
 
@@ -198,15 +198,15 @@ class TestAlertmanager:
         assert told["startsAt"] == "2026-11-30T11:10:00Z" and told["endsAt"] == "2026-11-30T12:15:00Z"
 
     def test_an_end_has_the_labels_of_its_beginning(self) -> None:
-        (begun,) = body(ReceiverType.ALERTMANAGER, message(replace(FRESH, over=False)))
+        (begun,) = body(ReceiverType.ALERTMANAGER, message(replace(FRESH, resolved=False)))
         (ended,) = body(ReceiverType.ALERTMANAGER, message(FRESH))
         assert begun["labels"] == ended["labels"] and ended["startsAt"] == ended["endsAt"]
-        (ended,) = body(ReceiverType.ALERTMANAGER, message(replace(FAILED, over=True)))
+        (ended,) = body(ReceiverType.ALERTMANAGER, message(replace(FAILED, resolved=True)))
         assert body(ReceiverType.ALERTMANAGER, message(FAILED))[0]["labels"] == ended["labels"]
 
     @pytest.mark.parametrize(
         ("kind", "end"),
-        [("CheckpointStale", "2026-12-01T12"), ("Failed", "2026-12-01T12"), ("LogRule", "2026-11-30T13")],
+        [("CheckpointStale", "2026-12-01T12"), ("Failed", "2026-12-01T12"), ("LogRuleTriggered", "2026-11-30T13")],
     )
     def test_what_is_ended_does_not_end_by_itself_meanwhile(self, kind: str, end: str) -> None:
         """S3 may be down for hours: nobody should read RESOLVED after one."""
@@ -220,45 +220,45 @@ class TestAlertmanager:
 
 ANSWERS = [
     (ReceiverType.WECOM, 200, '{"errcode":0,"errmsg":"ok"}', Outcome.SENT),
-    (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', Outcome.LATER),
-    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', Outcome.REFUSED),
-    (ReceiverType.WECOM, 200, "<html>please log in</html>", Outcome.LATER),
-    (ReceiverType.WECOM, 200, "", Outcome.LATER),
-    (ReceiverType.WECOM, 200, "[" * 4096, Outcome.LATER),
-    (ReceiverType.WECOM, 502, "bad gateway", Outcome.LATER),
-    (ReceiverType.WECOM, 502, '{"errcode":50000,"errmsg":"bad gateway"}', Outcome.LATER),
+    (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', Outcome.RETRY),
+    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', Outcome.REJECTED),
+    (ReceiverType.WECOM, 200, "<html>please log in</html>", Outcome.RETRY),
+    (ReceiverType.WECOM, 200, "", Outcome.RETRY),
+    (ReceiverType.WECOM, 200, "[" * 4096, Outcome.RETRY),
+    (ReceiverType.WECOM, 502, "bad gateway", Outcome.RETRY),
+    (ReceiverType.WECOM, 502, '{"errcode":50000,"errmsg":"bad gateway"}', Outcome.RETRY),
     (ReceiverType.DINGTALK, 200, '{"errcode":0}', Outcome.SENT),
-    (ReceiverType.DINGTALK, 200, '{"errcode":130101,"errmsg":"send too fast"}', Outcome.LATER),
-    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', Outcome.REFUSED),
+    (ReceiverType.DINGTALK, 200, '{"errcode":130101,"errmsg":"send too fast"}', Outcome.RETRY),
+    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', Outcome.REJECTED),
     (ReceiverType.FEISHU, 200, '{"code":0,"msg":"success"}', Outcome.SENT),
     (ReceiverType.FEISHU, 200, '{"StatusCode":0,"StatusMessage":"success"}', Outcome.SENT),
-    (ReceiverType.FEISHU, 200, '{"code":11232,"msg":"frequency"}', Outcome.LATER),
-    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', Outcome.REFUSED),
-    (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', Outcome.LATER),
+    (ReceiverType.FEISHU, 200, '{"code":11232,"msg":"frequency"}', Outcome.RETRY),
+    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', Outcome.REJECTED),
+    (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', Outcome.RETRY),
     (ReceiverType.SLACK, 200, "ok", Outcome.SENT),
-    (ReceiverType.SLACK, 429, "rate_limited", Outcome.LATER),
-    (ReceiverType.SLACK, 403, "invalid_token", Outcome.REFUSED),
+    (ReceiverType.SLACK, 429, "rate_limited", Outcome.RETRY),
+    (ReceiverType.SLACK, 403, "invalid_token", Outcome.REJECTED),
     (ReceiverType.WEBHOOK, 204, "", Outcome.SENT),
-    (ReceiverType.WEBHOOK, 302, "", Outcome.REFUSED),
-    (ReceiverType.WEBHOOK, 408, "", Outcome.LATER),
+    (ReceiverType.WEBHOOK, 302, "", Outcome.REJECTED),
+    (ReceiverType.WEBHOOK, 408, "", Outcome.RETRY),
     (ReceiverType.ALERTMANAGER, 200, "", Outcome.SENT),
-    (ReceiverType.ALERTMANAGER, 400, "start time must be before end time", Outcome.REFUSED),
-    (ReceiverType.ALERTMANAGER, 500, "", Outcome.LATER),
+    (ReceiverType.ALERTMANAGER, 400, "start time must be before end time", Outcome.REJECTED),
+    (ReceiverType.ALERTMANAGER, 500, "", Outcome.RETRY),
 ]
 
 
 @pytest.mark.parametrize(("kind", "status", "text", "outcome"), ANSWERS)
 def test_what_an_answer_means(kind: ReceiverType, status: int, text: str, outcome: Outcome) -> None:
-    verdict = FORMATS[kind].judge(Answer(status=status, body=text))
-    assert verdict.outcome is outcome and bool(verdict.why) is (outcome is not Outcome.SENT)
+    verdict = FORMATS[kind].check_response(Response(status=status, body=text))
+    assert verdict.outcome is outcome and bool(verdict.error) is (outcome is not Outcome.SENT)
 
 
 class TestWords:
     @pytest.mark.parametrize("words", [ENGLISH, CHINESE], ids=["en", "zh"])
-    def test_every_kind_has_its_words(self, words: Words) -> None:
-        assert set(words.headlines) == set(AlertKind) == {*words.done, AlertKind.COMPLETE}
+    def test_every_kind_has_its_words(self, words: Locale) -> None:
+        assert set(words.headlines) == set(AlertKind) == {*words.actions, AlertKind.COMPLETE}
         for kind in AlertKind:
-            text = told(replace(RESTARTING, kind=kind, kept_step=1, seconds=1), words)
+            text = render_alert(replace(RESTARTING, kind=kind, checkpoint_step=1, seconds=1), words)
             assert "{" not in f"{text.headline}{text.lines}" and text.next is not None
 
     def test_every_reason_has_its_meaning_in_chinese(self) -> None:
@@ -266,11 +266,11 @@ class TestWords:
         assert set(CHINESE.meanings) == set(Reason)
 
     def test_what_comes_before_a_command_is_in_chinese_too(self) -> None:
-        assert set(CHINESE.first) == {reason for reason, step in STEPS.items() if step.first}
+        assert set(CHINESE.prerequisites) == {reason for reason, step in REMEDIATIONS.items() if step.prerequisite}
 
     def test_there_is_always_a_command(self) -> None:
         for alert in (RESTARTING, RECOVERED, FAILED, WAITING, FRESH):
-            text = told(alert, ENGLISH)
+            text = render_alert(alert, ENGLISH)
             assert text.next is not None and text.next[2].startswith("kubectl ") and "-n team" in text.next[2]
 
     @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ class TestWords:
         [(0, "0 s"), (59, "59 s"), (60, "1 min"), (185, "3 min 5 s"), (7800, "2 h 10 min"), (90000, "1 d 1 h")],
     )
     def test_spans(self, seconds: int, text: str) -> None:
-        assert span(seconds) == text
+        assert format_duration(seconds) == text
 
 
 class TestSecrecy:
@@ -290,8 +290,8 @@ class TestSecrecy:
             "key 0a1b2c3d-4e5f+x, 0a1b2c3d-4e5f%2Bx at qyapi.example.com/cgi-bin/hook/s3cr3tpath (SECk), no s3cr3tpath"
         )
         text = f"Cannot connect to {self.URL}: {quoted}"
-        clean = redacted(text, secrets)
-        assert redacted("Authorization: Basic dXNlcjpwYTU1d29yZA==", secrets) == "Authorization: Basic ***"
+        clean = redact(text, secrets)
+        assert redact("Authorization: Basic dXNlcjpwYTU1d29yZA==", secrets) == "Authorization: Basic ***"
         for secret in ("0a1b2c3d", "s3cr3tpath", "pa55word", "SECk", "frag-ment"):
             assert secret not in clean
         assert "qyapi.example.com" in clean and "Cannot connect to" in clean
@@ -312,7 +312,7 @@ class TestSecrecy:
     def test_however_a_server_spells_it(self, spelled: str) -> None:
         for written in ("Rb8tU%2bzq3Lw%2fK91x%3d", "Rb8tU+zq3Lw/K91x="):
             secrets = Secrets(f"https://chat.example/hook?token={written}")
-            assert redacted(f"Cannot POST /?token={spelled}.", secrets) == "Cannot POST /?***."
+            assert redact(f"Cannot POST /?token={spelled}.", secrets) == "Cannot POST /?***."
 
     def test_an_answer_can_not_choose_how_long_it_takes(self) -> None:
         """It would hold up the whole operator."""
@@ -320,15 +320,15 @@ class TestSecrecy:
         secrets = Secrets(f"https://prod-1.logic.example{path}Rb8tU-zq3Lw_K91x.")
         began = time.monotonic()
         for hostile in (path + "REDACTED", path[:-5] * 40, "%25" * 1300, "\\" * 4000, "&#0" + "0" * 4000):
-            redacted(hostile, secrets)
+            redact(hostile, secrets)
         assert time.monotonic() - began < 5.0
 
     @pytest.mark.parametrize(
         "url", ["", "qyapi.example.com/x", "ftp://x/y", "https:///path", "https://a b/c", "https://[x", "https://h:x/p"]
     )
     def test_a_url_that_is_none_is_said_without_it(self, url: str) -> None:
-        sentence = problem(Secrets(url))
+        sentence = validate_secrets(Secrets(url))
         assert "Secret" in sentence and (not url or url not in sentence)
 
     def test_a_good_one(self) -> None:
-        assert problem(Secrets(self.URL)) == "" and problem(Secrets("http://127.0.0.1:9093")) == ""
+        assert validate_secrets(Secrets(self.URL)) == "" and validate_secrets(Secrets("http://127.0.0.1:9093")) == ""

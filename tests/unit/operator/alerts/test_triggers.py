@@ -9,16 +9,16 @@ from msgspec.structs import replace as changed
 
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
-from ciuic_api.remediation import STEPS
-from ciuic_api.status.goodput import Account, Mark
-from ciuic_api.status.job import Condition, Failure, LedgerEntry, RestartCounts, SlowRank
+from ciuic_api.remediation import REMEDIATIONS
+from ciuic_api.status.goodput import Goodput, ProgressMark
+from ciuic_api.status.job import Condition, Failure, FailureRecord, RestartCounts, SlowRank
 from ciuic_api.wire.messages import (
     AgentState,
-    Evidence,
+    Diagnostics,
     GpuFault,
-    LogSeen,
+    LogObservation,
     Metrics,
-    NeighbourSeen,
+    PeerHealth,
     Report,
     RestoreWait,
     Stack,
@@ -27,7 +27,7 @@ from ciuic_api.wire.messages import (
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.alerts.model import Alert, Severity
-from ciuic_operator.alerts.triggers import NEEDS_SOMEBODY, left_standing, raised, waits
+from ciuic_operator.alerts.triggers import NEEDS_INTERVENTION, detect_alerts, is_waiting, resolve_open_alerts
 from ciuic_operator.core.model import EmitEvent, Pod, World
 from tests.support.builders import (
     NOW,
@@ -57,7 +57,9 @@ KILLED = ended(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
 )
 STALE = Condition(type="CheckpointStale", status="True", reason="x", last_transition_time="x")
-LEDGER = (LedgerEntry(at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counted=True, step=17),)
+LEDGER = (
+    FailureRecord(at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=17),
+)
 
 
 def told(before: World, after: JobStatus | None = None) -> list[Alert]:
@@ -68,11 +70,11 @@ def told(before: World, after: JobStatus | None = None) -> list[Alert]:
 def noted(before: World, after: JobStatus | None = None) -> list[Alert]:
     """And what only ends an alert."""
     persisted = planner.plan(before).status if after is None else after
-    return list(raised(replace(before.job, status=persisted), before.job.status, NOW))
+    return list(detect_alerts(replace(before.job, status=persisted), before.job.status, NOW))
 
 
 def kinds(alerts: list[Alert]) -> list[tuple[str, bool]]:
-    return [(str(alert.kind), alert.over) for alert in alerts]
+    return [(str(alert.kind), alert.resolved) for alert in alerts]
 
 
 def of(
@@ -113,14 +115,14 @@ def recovering(**fields: Any) -> JobStatus:
 def test_a_recovery_says_how_long_it_took_and_what_it_cost() -> None:
     (alert,) = told(of(recovering(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)}))
     assert kinds([alert]) == [("Recovered", False)] and alert.severity is Severity.INFO
-    assert (alert.seconds, alert.step, alert.kept_step, alert.lost_steps) == (8, 17, 10, 7)
+    assert (alert.seconds, alert.step, alert.checkpoint_step, alert.lost_steps) == (8, 17, 10, 7)
     assert (alert.reason, alert.slot) == ("RankKilled", 1)
 
 
 def test_a_restart_ends_with_its_recovery_or_with_the_job() -> None:
     trains_again = of(recovering(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)})
     assert kinds(noted(trains_again)) == [("Recovered", False), ("Restarting", True)]
-    over = recovering(state=State.FAILED, reason="DeadlineExceeded", finished_at="2026-11-30T12:00:00Z")
+    over = recovering(state=State.FAILED, reason="DeadlineExceeded", completion_time="2026-11-30T12:00:00Z")
     assert kinds(noted(trains_again, over)) == [("Restarting", True), ("Failed", False)]
 
 
@@ -136,18 +138,18 @@ def test_a_recovery_that_failed_itself_is_part_of_what_it_cost() -> None:
     second = first.model_copy(update={"step": 500, "attempt": 2, "failed_at": "2026-11-30T11:59:55.000Z"})
     failure = Failure(reason="RankKilled", message="", at="2026-11-30T11:59:55Z", attempt=2)
     before = status(
-        attempt=3, ledger=(first, second), last_failure=failure, restored=CheckpointRef(step=500, attempt=1)
+        attempt=3, failure_history=(first, second), last_failure=failure, restored=CheckpointRef(step=500, attempt=1)
     )
     done = second.model_copy(update={"recovered": True})
     after = before.model_copy(
-        update={"ledger": (first, done), "last_failure": failure.model_copy(update={"recovered_seconds": 5})}
+        update={"failure_history": (first, done), "last_failure": failure.model_copy(update={"recovered_seconds": 5})}
     )
     (alert,) = told(of(before), after)
     assert (kinds([alert]), alert.lost_steps, alert.seconds) == ([("Recovered", False)], 500, 600)
 
 
 def test_starting_at_zero_again_is_told_with_its_cost() -> None:
-    before = restarting(2, 1, ledger=LEDGER, highest_step=17)
+    before = restarting(2, 1, failure_history=LEDGER, highest_step=17)
     (alert,) = told(of(before, reports={0: quiet(0, 2), 1: quiet(1, 2)}))
     assert kinds([alert]) == [("NoCheckpointYet", False)] and alert.lost_steps == 17
 
@@ -176,7 +178,7 @@ def test_a_job_that_fails_for_another_reason_does_not_name_an_old_place() -> Non
         recovering(state=State.RUNNING, reason="Training"), reports={0: trains(0, 2), 1: trains(1, 2)}, runPolicy=policy
     )
     (alert,) = told(before)
-    assert (alert.reason, alert.slot, alert.node) == ("ActiveDeadline", None, None)
+    assert (alert.reason, alert.slot, alert.node) == ("DeadlineExceeded", None, None)
 
 
 def test_what_lost_checkpoints_cost_is_not_reckoned_from_them() -> None:
@@ -209,8 +211,8 @@ def test_a_job_that_waits_for_somebody(fields: dict[str, Any], reason: str) -> N
     (alert,) = told(waiting)
     assert kinds([alert]) == [("Waiting", False)] and alert.reason == reason
     after = planner.plan(waiting).status
-    assert waits(after) and told(of(after, (pod(0), pod(1, **fields)))) == [], "the same wait is told once"
-    assert not waits(before)
+    assert is_waiting(after) and told(of(after, (pod(0), pod(1, **fields)))) == [], "the same wait is told once"
+    assert not is_waiting(before)
 
 
 def test_a_pod_that_failed_and_is_made_anew_is_a_restart_not_a_wait() -> None:
@@ -251,8 +253,8 @@ def test_a_checkpoint_that_can_not_be_had_is_no_upload_that_fails() -> None:
     """Nobody reads that training goes on while no rank runs."""
 
     def at(seconds: float) -> World:
-        waits = RestoreWait(seconds=seconds, why="checkpoint 10.a1 is waited for: buffers are being read")
-        restores = report(1, 2, AgentState.RESTORING, restore_waits=waits)
+        waits = RestoreWait(seconds=seconds, message="checkpoint 10.a1 is waited for: buffers are being read")
+        restores = report(1, 2, AgentState.RESTORING, restore_wait=waits)
         return of(status(State.RESTARTING, 2, reason="Restoring"), reports={0: trains(0, 2), 1: restores})
 
     assert told(at(50.0)) == []
@@ -294,9 +296,13 @@ def test_uploads_that_stay_slow_are_told_once() -> None:
 
 
 def test_what_a_job_has_gone_back_behind_is_no_step_of_its_own() -> None:
-    account = Account(since="2026-11-30T09:00:00Z", attempt=2, marks=(Mark(step=3013, at=0, kept=0),))
-    went_back = status(highest_step=5000, last_committed=committed(3000), account=account)
-    short = trains(0, step=3013, shortages=("has 1 MiB of memory left",))
+    account = Goodput(
+        since="2026-11-30T09:00:00Z",
+        attempt=2,
+        marks=(ProgressMark(step=3013, elapsed_milliseconds=0, productive_milliseconds=0),),
+    )
+    went_back = status(highest_step=5000, last_committed=committed(3000), goodput=account)
+    short = trains(0, step=3013, resource_pressure=("has 1 MiB of memory left",))
     (alert,) = told(of(went_back, reports={0: short, 1: trains(1, step=3013)}))
     assert (alert.step, alert.lost_steps) == (3013, 13)
 
@@ -315,7 +321,7 @@ def test_slow_uploads_that_turn_out_to_fail_are_told_with_the_reason() -> None:
     assert kinds([alert]) == [("CheckpointStale", False)] and "AccessDenied" in alert.message
     after = planner.plan(before).status
     (stale,) = (one for one in after.conditions if one.type == "CheckpointStale")
-    assert (stale.reason, stale.last_transition_time) == ("UploadsFail", "2026-11-30T12:00:00Z")
+    assert (stale.reason, stale.last_transition_time) == ("UploadsFailing", "2026-11-30T12:00:00Z")
     assert told(uploads(after, waiting_seconds=500.0)) == [], "still stale"
 
 
@@ -329,7 +335,7 @@ def test_a_spare_has_time_for_an_autoscaler() -> None:
 
 
 def hung(seconds: float = 700) -> dict[int, Report]:
-    stands = [RankState(rank=slot, phase=Phase.STEP, step=17, unmoved_seconds=seconds) for slot in (0, 1)]
+    stands = [RankState(rank=slot, phase=Phase.STEP, step=17, stalled_seconds=seconds) for slot in (0, 1)]
     return {rank.rank: report(rank.rank, 1, AgentState.RUNNING, ranks=(rank,)) for rank in stands}
 
 
@@ -347,11 +353,11 @@ def test_a_standstill_and_its_end() -> None:
 def test_a_standstill_that_nothing_will_end_is_told_once_that_is_settled_with_the_place_of_its_evidence() -> None:
     def stands(persisted: JobStatus, seconds: float, *places: str) -> World:
         kept = [
-            Evidence(attempt=1, number=1, stacks=(Stack(rank=slot, frames=("x.py:3 loop",)),), place=place)
+            Diagnostics(attempt=1, request_id=1, stacks=(Stack(rank=slot, frames=("x.py:3 loop",)),), uri=place)
             for slot, place in enumerate(places)
         ]
         reports = {
-            slot: changed(one, evidence=kept[slot] if slot < len(kept) else None)
+            slot: changed(one, diagnostics=kept[slot] if slot < len(kept) else None)
             for slot, one in hung(700 + seconds).items()
         }
         return replace(of(persisted, reports=reports, watchdog=False), now=NOW + timedelta(seconds=seconds))
@@ -366,9 +372,9 @@ def test_a_standstill_that_nothing_will_end_is_told_once_that_is_settled_with_th
     settled = stands(uploaded.status, 9999)
     (alert,) = told(settled)
     assert kinds([alert]) == [("Stalled", False)] and "the watchdog is off, nothing is restarted" in alert.message
-    assert (alert.slot, alert.evidence) == (None, "s3://b/slot-1.json")
+    assert (alert.slot, alert.diagnostics_uri) == (None, "s3://b/slot-1.json")
     after = planner.plan(settled)
-    assert [one.evidence for one in after.status.conditions if one.type == "Stalled"] == ["s3://b/slot-1.json"]
+    assert [one.diagnostics_uri for one in after.status.conditions if one.type == "Stalled"] == ["s3://b/slot-1.json"]
     assert told(stands(after.status, 10005)) == []
 
 
@@ -379,15 +385,15 @@ def test_a_standstill_that_is_restarted_is_a_restart() -> None:
     assert kinds(alerts) == [("Restarting", False)] and alerts[0].reason == "Hang"
 
 
-def printed(persisted: JobStatus, *lines: tuple[LogSeen, ...]) -> World:
+def printed(persisted: JobStatus, *lines: tuple[LogObservation, ...]) -> World:
     """By slot, what two rules look for."""
     rules = [{"name": name, "pattern": "x", "action": "Notify"} for name in ("slow-disk", "loss-nan")]
     found = of(persisted, reports={slot: trains(slot, log=log) for slot, log in enumerate(lines)})
     return replace(found, job=replace(found.job, spec=spec(watchdog={"logRules": rules})))
 
 
-def line(name: str, text: str, rank: int = 0, seconds_ago: float = 1.0) -> LogSeen:
-    return LogSeen(
+def line(name: str, text: str, rank: int = 0, seconds_ago: float = 1.0) -> LogObservation:
+    return LogObservation(
         name=name,
         pattern="x",
         watched_seconds=9.0,
@@ -402,7 +408,7 @@ def test_what_a_log_rule_tells_is_told_once() -> None:
     slow = line("slow-disk", "read took 40 s")
     before = printed(status(highest_step=17), (slow,), ())
     (alert,) = told(before)
-    assert kinds([alert]) == [("LogRule", False)] and "slow-disk looks for: read took 40 s" in alert.message
+    assert kinds([alert]) == [("LogRuleTriggered", False)] and "slow-disk looks for: read took 40 s" in alert.message
     assert (alert.slot, alert.rank, alert.node) == (0, 0, "node0")
     after = planner.plan(before).status
     assert told(printed(after, (slow,), ())) == [] and told(printed(after, (), ())) == []
@@ -440,7 +446,7 @@ def test_a_second_gpu_is_told_and_an_operator_that_starts_repeats_neither() -> N
 
 def test_the_place_of_a_gpu_and_of_a_slow_rank() -> None:
     """The next command needs it."""
-    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, lasts=True)
+    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     broken = trains(1, gpu_faults=(GpuFault(gpu=3, xid=95),))
     alerts = told(of(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: broken}))
     places = {str(alert.kind): (alert.slot, alert.rank, alert.node) for alert in alerts}
@@ -448,14 +454,14 @@ def test_the_place_of_a_gpu_and_of_a_slow_rank() -> None:
 
 
 def test_a_slow_rank_that_is_restarted_does_not_work_like_the_others_yet() -> None:
-    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, lasts=True)
+    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     before = planner.plan(of(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: trains(1)})).status
     now, heard = planner.plan(of(before, reports={0: KILLED, 1: trains(1)})).status, []
     for _ in range(3):
         ends = of(now, reports={0: quiet(0, 2), 1: quiet(1, 2)})
         heard += [alert for alert in noted(ends) if alert.kind == "SlowRank"]
         now = planner.plan(ends).status
-    assert [(alert.over, alert.quiet) for alert in heard] == [(True, True)]
+    assert [(alert.resolved, alert.quiet) for alert in heard] == [(True, True)]
 
 
 def unheard(persisted: JobStatus, attempt: int = 1) -> World:
@@ -477,29 +483,29 @@ def test_a_pod_that_nobody_hears_and_its_return() -> None:
 
 def test_pods_that_do_not_reach_each_other() -> None:
     def asked_in_vain(persisted: JobStatus, seconds: float) -> World:
-        first = trains(0, neighbours=(NeighbourSeen(incarnation=1, silent_seconds=seconds),))
-        second = trains(1, neighbours=(NeighbourSeen(incarnation=0, silent_seconds=seconds),))
+        first = trains(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=seconds),))
+        second = trains(1, peers=(PeerHealth(incarnation=0, unreachable_seconds=seconds),))
         return of(persisted, reports={0: first, 1: second})
 
     before = asked_in_vain(status(), 61.0)
-    assert kinds(told(before)) == [("PodsApart", False)]
+    assert kinds(told(before)) == [("NetworkPartition", False)]
     after = planner.plan(before).status
     assert told(asked_in_vain(after, 62.0)) == []
-    assert kinds(told(asked_in_vain(after, 0.5))) == [("PodsApart", True)]
+    assert kinds(told(asked_in_vain(after, 0.5))) == [("NetworkPartition", True)]
 
 
 def test_what_ends_with_the_job_was_not_put_right() -> None:
     short = ("has 1 MiB of memory left",)
-    before = of(status(highest_step=17), reports={0: trains(0, shortages=short), 1: trains(1)})
-    assert kinds(told(before)) == [("ResourcesShort", False)]
+    before = of(status(highest_step=17), reports={0: trains(0, resource_pressure=short), 1: trains(1)})
+    assert kinds(told(before)) == [("ResourcePressure", False)]
     after = planner.plan(before).status
-    assert kinds(told(of(after, reports={0: trains(0), 1: trains(1)}))) == [("ResourcesShort", True)]
+    assert kinds(told(of(after, reports={0: trains(0), 1: trains(1)}))) == [("ResourcePressure", True)]
     done = {slot: ended(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
     complete = of(after.model_copy(update={"last_committed": committed(100)}), reports=done)
     assert kinds(told(complete)) == [("Complete", False)]
-    assert kinds(noted(complete)) == [("ResourcesShort", True), ("Complete", False)]
+    assert kinds(noted(complete)) == [("ResourcePressure", True), ("Complete", False)]
     suspended = planner.plan(of(after, reports={0: trains(0), 1: trains(1)}, runPolicy={"suspend": True})).status
-    assert kinds(noted(of(after), suspended)) == [("ResourcesShort", True)] and not told(of(after), suspended)
+    assert kinds(noted(of(after), suspended)) == [("ResourcePressure", True)] and not told(of(after), suspended)
 
 
 @pytest.mark.parametrize(
@@ -515,9 +521,9 @@ def test_what_ends_with_the_job_was_not_put_right() -> None:
 def test_a_deleted_job_leaves_nothing_standing(
     persisted: JobStatus, policy: dict[str, int], standing: list[str]
 ) -> None:
-    ends = list(left_standing(job(persisted, runPolicy=policy), NOW))
+    ends = list(resolve_open_alerts(job(persisted, runPolicy=policy), NOW))
     assert [str(alert.kind) for alert in ends] == standing
-    assert all(alert.over and alert.quiet for alert in ends)
+    assert all(alert.resolved and alert.quiet for alert in ends)
 
 
 def test_what_was_persisted_unheard_is_told_at_once() -> None:
@@ -529,4 +535,4 @@ def test_what_was_persisted_unheard_is_told_at_once() -> None:
 
 
 def test_reasons_that_need_somebody_have_a_step() -> None:
-    assert set(STEPS) >= NEEDS_SOMEBODY and Reason.WAITING_FOR_PODS not in NEEDS_SOMEBODY
+    assert set(REMEDIATIONS) >= NEEDS_INTERVENTION and Reason.WAITING_FOR_PODS not in NEEDS_INTERVENTION

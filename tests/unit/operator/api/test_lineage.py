@@ -1,7 +1,7 @@
 """Which checkpoints count: chains of attempts, forks, fresh starts."""
 
-from ciuic_api.status.job import LINEAGE_KEPT, LineageLink
-from ciuic_api.wire.lineage import CheckpointId, counts, fork_steps, on_lineage
+from ciuic_api.status.job import MAX_LINEAGE_LINKS, LineageLink
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_operator.core.status import with_link
 from ciuic_operator.planner.checkpoints.selection import known_attempts
 from tests.support.builders import Attempt, CheckpointRef, checkpoint, committed, run_state, status
@@ -15,19 +15,19 @@ CHAIN = (
 
 
 def test_limits_shrink_towards_the_past() -> None:
-    assert fork_steps(5, CHAIN) == {5: None, 3: 12, 2: 10, 1: 10}
+    assert find_fork_steps(5, CHAIN) == {5: None, 3: 12, 2: 10, 1: 10}
 
 
 def test_beyond_the_fork_is_a_dead_branch() -> None:
-    assert counts(checkpoint(10, 1), 5, CHAIN)
-    assert not counts(checkpoint(15, 1), 5, CHAIN), "attempt 3 went back to 10"
-    assert not counts(checkpoint(11, 2), 5, CHAIN)
-    assert not counts(checkpoint(4, 4), 5, CHAIN), "an attempt that is not on the chain"
+    assert is_on_lineage(checkpoint(10, 1), 5, CHAIN)
+    assert not is_on_lineage(checkpoint(15, 1), 5, CHAIN), "attempt 3 went back to 10"
+    assert not is_on_lineage(checkpoint(11, 2), 5, CHAIN)
+    assert not is_on_lineage(checkpoint(4, 4), 5, CHAIN), "an attempt that is not on the chain"
 
 
 def test_a_fresh_start_ends_the_chain() -> None:
     attempts = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=None))
-    assert not counts(checkpoint(3, 1), 2, attempts)
+    assert not is_on_lineage(checkpoint(3, 1), 2, attempts)
 
 
 def test_of_many_attempts_since_the_last_commit_the_way_back_to_it_stays() -> None:
@@ -36,15 +36,15 @@ def test_of_many_attempts_since_the_last_commit_the_way_back_to_it_stays() -> No
     for attempt in range(2, 40):
         restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
         found = with_link(found, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored))
-    assert len(found.lineage) == LINEAGE_KEPT
+    assert len(found.lineage) == MAX_LINEAGE_LINKS
     links = known_attempts(found, run_state(1, attempts=(Attempt(attempt=1),)))
-    assert on_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]
+    assert filter_by_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]
 
 
 def test_an_unknown_parent_ends_the_chain() -> None:
-    assert fork_steps(3, (Attempt(attempt=3, parent=2, restored=CheckpointId(5, 2)),)) == {3: None, 2: 5}
+    assert find_fork_steps(3, (Attempt(attempt=3, parent=2, restored=CheckpointId(5, 2)),)) == {3: None, 2: 5}
 
 
 def test_newest_first() -> None:
     found = [checkpoint(8, 1), checkpoint(12, 3), checkpoint(16, 1), checkpoint(10, 1)]
-    assert on_lineage(found, 5, CHAIN) == [checkpoint(12, 3), checkpoint(10, 1), checkpoint(8, 1)]
+    assert filter_by_lineage(found, 5, CHAIN) == [checkpoint(12, 3), checkpoint(10, 1), checkpoint(8, 1)]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CorrelatedFailure, LedgerEntry
+from ciuic_api.status.job import CorrelatedFailure, FailureRecord
 from ciuic_operator import planner
 from ciuic_operator.core.model import Fleet, Node, Plan, World
 from ciuic_operator.planner.recovery.backoff import PAUSE_SECONDS, count_failing_jobs
@@ -34,7 +34,7 @@ FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_secon
 
 FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counted": False, "site": True, "step": 0}
 """A failure that was the site's, in the ledger."""
-TRIED = status(highest_step=1, ledger=(LedgerEntry.model_validate(FREE | {"reason": "RankKilled"}),))
+TRIED = status(highest_step=1, failure_history=(FailureRecord.model_validate(FREE | {"reason": "RankKilled"}),))
 """It failed a minute ago, and was restarted at once."""
 
 
@@ -46,14 +46,16 @@ def look(now: JobStatus, seconds: float = 0.0, fleet: Fleet = STORM, **fields: A
 
 def test_it_waits_and_goes_on_by_itself() -> None:
     held = look(TRIED)
-    assert (held.reason, held.status.state, held.status.attempt) == (Reason.SITE_FAULT, State.RESTARTING, 1)
+    assert (held.reason, held.status.state, held.status.attempt) == (Reason.CORRELATED_FAILURE, State.RESTARTING, 1)
     assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
-    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.ledger == TRIED.ledger
+    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.failure_history == TRIED.failure_history
     again = look(held.status, 5, fleet=Fleet())
-    assert again.reason is Reason.SITE_FAULT and again.status.pause == held.status.pause, "a calm moment ends no pause"
+    assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == held.status.backoff, (
+        "a calm moment ends no pause"
+    )
     assert not again.urgent
     gone_on = look(held.status, PAUSE_SECONDS, fleet=Fleet())
-    assert (gone_on.reason, gone_on.status.attempt, gone_on.status.pause) == (Reason.RANK_KILLED, 2, None)
+    assert (gone_on.reason, gone_on.status.attempt, gone_on.status.backoff) == (Reason.RANK_KILLED, 2, None)
     assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, "it was not the job's doing"
 
 
@@ -61,12 +63,12 @@ def test_the_first_time_it_is_tried_again_at_once() -> None:
     """The failures of the others may be their own: a sweep of jobs that are wrong by themselves holds nobody up."""
     plan = look(status())
     assert (plan.reason, plan.status.attempt) == (Reason.RANK_KILLED, 2)
-    assert plan.status.budget is None and plan.status.ledger[-1].site
+    assert plan.status.budget is None and plan.status.failure_history[-1].correlated
 
 
 def test_a_clock_that_is_put_back_makes_no_pause_longer() -> None:
     held = look(TRIED, LATER)
-    assert held.reason is Reason.SITE_FAULT and look(held.status, fleet=Fleet()).status.attempt == 2
+    assert held.reason is Reason.CORRELATED_FAILURE and look(held.status, fleet=Fleet()).status.attempt == 2
 
 
 def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
@@ -76,9 +78,9 @@ def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
         plan = planner.plan(seen)
         if plan.status.state is State.FAILED:
             return backoffs, plan
-        if plan.reason is Reason.SITE_FAULT:
+        if plan.reason is Reason.CORRELATED_FAILURE:
             backoffs.append(plan.recheck_after)
-        running = plan.status.model_copy(update={"released": True, "attempt": 1, "state": State.RUNNING})
+        running = plan.status.model_copy(update={"ranks_started": True, "attempt": 1, "state": State.RUNNING})
         seen = replace(
             seen, job=replace(seen.job, status=running), now=seen.now + timedelta(seconds=plan.recheck_after)
         )
@@ -114,12 +116,14 @@ def after_backoff(backoff_seconds: int, step: int) -> JobStatus:
 
 @pytest.mark.parametrize(("seconds", "step", "counted"), [(60, 0, True), (90_000, 1000, True), (90_000, 0, False)])
 def test_the_total_resets_only_after_a_window_and_progress(seconds: int, step: int, counted: bool) -> None:
-    assert look(after_backoff(1800, step), seconds).status.ledger[-1].counted == counted
+    assert look(after_backoff(1800, step), seconds).status.failure_history[-1].counts_toward_limit == counted
 
 
 @pytest.mark.parametrize(("seconds", "step", "counted"), [(300, 1000, False), (300, 0, True), (700, 1000, True)])
 def test_a_quick_recurrence_without_progress_is_still_correlated(seconds: int, step: int, counted: bool) -> None:
-    assert look(after_backoff(60, step), seconds, fleet=Fleet()).status.ledger[-1].counted == counted
+    assert (
+        look(after_backoff(60, step), seconds, fleet=Fleet()).status.failure_history[-1].counts_toward_limit == counted
+    )
 
 
 def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
@@ -137,7 +141,7 @@ def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
     [(Fleet(jobs=4, failing=4), False), (Fleet(jobs=50, failing=5), True), (Fleet(jobs=1000, failing=99), False)],
 )
 def test_how_many_are_too_many(fleet: Fleet, waits: bool) -> None:
-    assert (look(TRIED, fleet=fleet).reason is Reason.SITE_FAULT) == waits
+    assert (look(TRIED, fleet=fleet).reason is Reason.CORRELATED_FAILURE) == waits
 
 
 def test_who_asks_for_a_restart_gets_it() -> None:
@@ -151,14 +155,14 @@ def test_a_restart_by_hand_ends_the_pause_of_ranks_that_live() -> None:
     held = look(TRIED).status
     seen = world(replace(job(held), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
     plan = planner.plan(seen)
-    assert (plan.reason, plan.status.attempt, plan.status.pause) == (Reason.RESTART_ASKED, 2, None)
+    assert (plan.reason, plan.status.attempt, plan.status.backoff) == (Reason.RESTART_REQUESTED, 2, None)
 
 
 def test_the_pause_is_no_time_in_which_nobody_saw_the_failure() -> None:
     held = look(TRIED).status
     dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
     plan = planner.plan(replace(world(job(held), PODS, dead), now=NOW + timedelta(seconds=60)))
-    entry = plan.status.ledger[-1]
+    entry = plan.status.failure_history[-1]
     assert plan.status.attempt == 2 and entry.stages is not None
     assert (entry.stages.detect, entry.stages.decide) == (2100, 60000)
 
@@ -167,7 +171,7 @@ def test_the_pause_is_part_of_a_recovery_from_what_only_kubernetes_says() -> Non
     gone = (pod(0, phase="Failed"), pod(1, phase="Failed"))
     held = planner.plan(world(job(TRIED), gone, fleet=STORM)).status
     plan = planner.plan(replace(world(job(held), gone), now=NOW + timedelta(seconds=60)))
-    assert plan.status.ledger[-1].failed_at == "2026-11-30T12:00:00.000Z"
+    assert plan.status.failure_history[-1].failed_at == "2026-11-30T12:00:00.000Z"
 
 
 def test_ranks_that_go_on_need_no_restart() -> None:
@@ -175,14 +179,14 @@ def test_ranks_that_go_on_need_no_restart() -> None:
     held = look(TRIED)
     seen = world(job(held.status), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
     plan = planner.plan(seen)
-    assert (plan.reason, plan.status.state, plan.status.pause) == (Reason.TRAINING, State.RUNNING, None)
+    assert (plan.reason, plan.status.state, plan.status.backoff) == (Reason.TRAINING, State.RUNNING, None)
 
 
 def test_a_suspension_ends_the_pause() -> None:
     held = look(TRIED).status
     stopped = look(held, runPolicy={"suspend": True})
     assert stopped.reason is Reason.SUSPENDING
-    assert look(stopped.status).status.pause is None, "what fails later has nothing to do with it"
+    assert look(stopped.status).status.backoff is None, "what fails later has nothing to do with it"
 
 
 def test_without_watchdog_the_end_does_not_wait() -> None:
@@ -197,13 +201,13 @@ def two_lost(now: JobStatus) -> World:
 def test_several_nodes_at_once_are_tried_again_at_once_and_then_later() -> None:
     first = planner.plan(two_lost(status()))
     assert (first.reason, first.status.attempt) == (Reason.NODE_LOST, 2)
-    assert first.status.ledger[-1].node is None and "2 nodes failed at once" in first.message
-    again = first.status.model_copy(update={"released": True, "state": State.RUNNING})
+    assert first.status.failure_history[-1].node is None and "2 nodes failed at once" in first.message
+    again = first.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
     held = planner.plan(two_lost(again))
-    assert held.reason is Reason.SITE_FAULT and held.recheck_after == PAUSE_SECONDS
+    assert held.reason is Reason.CORRELATED_FAILURE and held.recheck_after == PAUSE_SECONDS
 
 
 def test_ranks_of_several_nodes_that_fail_for_one_are_one_failure() -> None:
     seen = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
     plan = planner.plan(seen)
-    assert plan.status.ledger[-1].node == "node1" and not plan.status.ledger[-1].site
+    assert plan.status.failure_history[-1].node == "node1" and not plan.status.failure_history[-1].correlated

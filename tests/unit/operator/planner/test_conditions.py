@@ -8,7 +8,7 @@ import pytest
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure
-from ciuic_api.wire.messages import Evidence, Metrics, NeighbourSeen, Remark, UploadState
+from ciuic_api.wire.messages import Diagnostics, Metrics, PeerHealth, RankWarning, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from tests.support.builders import NOW, PODS, JobStatus, State, job, pod, quiet, restarting, spec, status, trains, world
@@ -55,20 +55,20 @@ def test_it_is_said_once_until_it_changes() -> None:
 
 
 def test_an_ended_job_is_told_too() -> None:
-    ended = status(State.COMPLETE, reason="Completed", finished_at="2026-11-30T11:59:59Z")
+    ended = status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:59Z")
     assert events(planner.plan(situation(ended, "a")))
 
 
 def test_a_pod_that_runs_out_of_something_is_named_once() -> None:
     def after(persisted: JobStatus, *short: str) -> tuple[Plan, tuple[str, str]]:
-        reports = {0: trains(0), 1: trains(1, shortages=short)}
+        reports = {0: trains(0), 1: trains(1, resource_pressure=short)}
         plan = planner.plan(world(job(persisted), PODS, reports))
-        (held,) = (c for c in plan.status.conditions if c.type == "ResourcesShort")
+        (held,) = (c for c in plan.status.conditions if c.type == "ResourcePressure")
         return plan, (held.status, held.message)
 
     first, told = after(status(), "has 1 MiB left in /out; make room")
     assert told == ("True", "pod tiny-1-1 (node node1) has 1 MiB left in /out; make room")
-    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.RESOURCES_SHORT]
+    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.RESOURCE_PRESSURE]
     assert first.reason is Reason.TRAINING
     again, _ = after(first.status, "has 1 MiB left in /out; make room")
     assert again.actions == ()
@@ -78,12 +78,12 @@ def test_a_pod_that_runs_out_of_something_is_named_once() -> None:
 def test_where_the_evidence_of_a_failure_lies_is_said_once_when_that_is_known() -> None:
     """Agents upload it while the ranks start again already."""
     failure = Failure(reason="Hang", message="", attempt=1, at="2026-11-30T11:59:00Z")
-    kept = Evidence(attempt=1, number=1, place="s3://b/runs/tiny/evidence/a1/slot-00001-1.json")
-    failed = status(last_failure=failure, ledger=ledger(17, reason="Hang"), evidence_number=1)
-    situation = world(job(failed), PODS, {0: trains(0), 1: trains(1, evidence=kept)})
+    kept = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/evidence/a1/slot-00001-1.json")
+    failed = status(last_failure=failure, failure_history=ledger(17, reason="Hang"), diagnostics_request_id=1)
+    situation = world(job(failed), PODS, {0: trains(0), 1: trains(1, diagnostics=kept)})
     first = planner.plan(situation)
     (event,) = first.actions
-    assert isinstance(event, EmitEvent) and event.reason is Reason.HANG and kept.place in event.message
+    assert isinstance(event, EmitEvent) and event.reason is Reason.HANG and kept.uri in event.message
     assert planner.plan(situation.with_status(first.status)).actions == ()
     crashed = failed.model_copy(update={"last_failure": failure.model_copy(update={"reason": "RankKilled"})})
     assert not planner.plan(situation.with_status(crashed)).actions, "it was kept of a standstill before"
@@ -93,33 +93,33 @@ def test_the_evidence_of_a_failure_is_that_of_its_slot_once_there_is_some() -> N
     """Agents upload at their own pace, and the one of the culprit may be the last, or be gone."""
     failure = Failure(reason="Hang", message="", slot=1, attempt=1, at="2026-11-30T11:59:00Z")
     places = [f"s3://b/runs/tiny/evidence/a1/slot-0000{slot}-1.json" for slot in (0, 1)]
-    kept = [Evidence(attempt=1, number=1, place=place) for place in places]
+    kept = [Diagnostics(attempt=1, request_id=1, uri=place) for place in places]
 
-    def known(persisted: JobStatus, *evidence: Evidence | None) -> JobStatus:
-        reports = {slot: trains(slot, evidence=one) for slot, one in enumerate(evidence)}
+    def known(persisted: JobStatus, *evidence: Diagnostics | None) -> JobStatus:
+        reports = {slot: trains(slot, diagnostics=one) for slot, one in enumerate(evidence)}
         return planner.plan(world(job(persisted), PODS, reports)).status
 
-    failed = status(last_failure=failure, ledger=ledger(17, reason="Hang"), evidence_number=1)
+    failed = status(last_failure=failure, failure_history=ledger(17, reason="Hang"), diagnostics_request_id=1)
     for evidence, place in ((kept, places[1]), ((kept[0], None), places[0])):
         found = known(failed, *evidence).last_failure
-        assert found is not None and found.evidence == place
+        assert found is not None and found.diagnostics_uri == place
     late = known(known(failed, kept[0], None), *kept)
-    assert late.last_failure is not None and late.last_failure.evidence == places[1]
+    assert late.last_failure is not None and late.last_failure.diagnostics_uri == places[1]
     gone = known(late, kept[0], None)
-    assert gone.last_failure is not None and gone.last_failure.evidence == places[1]
+    assert gone.last_failure is not None and gone.last_failure.diagnostics_uri == places[1]
 
 
 def test_pods_of_another_installation_are_said_once_and_until_they_are_gone() -> None:
     there = tuple(pod(slot, hub="wss://there:8443/v1/agent#1") for slot in (0, 1))
     situation = world(job(status()), there, {}, hub="wss://here:8443/v1/agent#2")
     first = planner.plan(situation)
-    (condition,) = (c for c in first.status.conditions if c.type == "AgentsElsewhere" and c.status == "True")
+    (condition,) = (c for c in first.status.conditions if c.type == "OperatorMismatch" and c.status == "True")
     assert "tiny-0-0, tiny-1-1 look for another installation" in condition.message
     assert "wss://there:8443/v1/agent:" in condition.message
-    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.AGENTS_ELSEWHERE]
+    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.OPERATOR_MISMATCH]
     assert planner.plan(situation.with_status(first.status)).actions == ()
     here = world(job(first.status), PODS, {0: trains(0), 1: trains(1)})
-    assert "AgentsElsewhere" not in {c.type for c in planner.plan(here).status.conditions if c.status == "True"}
+    assert "OperatorMismatch" not in {c.type for c in planner.plan(here).status.conditions if c.status == "True"}
 
 
 def unheard(persisted: JobStatus, seconds: float, *slots: int) -> Plan:
@@ -141,7 +141,7 @@ def test_who_is_not_heard_is_said_once_and_nobody_says_that_it_trains() -> None:
     assert first.message == "1 of 2 ranks are heard to train, attempt 1"
     assert emitted(unheard(first.status, 600.0, 1)) == []
     assert "tiny-0-0 (node node0) and others" in emitted(unheard(status(), 61.0, 0, 1))[0][1]
-    over = status(State.FAILED, reason="CrashLoop", finished_at="2026-11-30T11:59:59Z")
+    over = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:59Z")
     assert condition(unheard(over, 61.0, 1), "AgentUnreachable") is None
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
     since = planner.plan(world(job(first.status), pods, {0: trains(0)}, hub_started_seconds_ago=20.0))
@@ -150,9 +150,9 @@ def test_who_is_not_heard_is_said_once_and_nobody_says_that_it_trains() -> None:
     assert condition(again, "AgentUnreachable") == ("False", "") and again.message == "all 2 ranks train, attempt 1"
 
 
-def after_remarks(persisted: JobStatus, *remarks: Remark, step: int = 17, skipped: int = 0) -> Plan:
+def after_remarks(persisted: JobStatus, *remarks: RankWarning, step: int = 17, skipped: int = 0) -> Plan:
     """What rank 0 reports of a step, with what it remarked."""
-    first = trains(0, step=step, remarks=remarks, metrics=Metrics(step=step, skipped_steps=skipped))
+    first = trains(0, step=step, warnings=remarks, metrics=Metrics(step=step, skipped_steps=skipped))
     return planner.plan(world(job(persisted), PODS, {0: first, 1: trains(1, step=step)}))
 
 
@@ -166,7 +166,7 @@ def emitted(plan: Plan) -> list[tuple[Reason, str]]:
 
 @pytest.mark.parametrize("reason", ["StepSkipped", "LearningRateLowered"])
 def test_what_the_guards_do_is_said_for_128_steps(reason: str) -> None:
-    remark = Remark(reason=reason, message="step 17: the loss is nan", step=17)
+    remark = RankWarning(reason=reason, message="step 17: the loss is nan", step=17)
     first = after_remarks(status(), remark, skipped=1)
     assert condition(first, "StepsSkipped") == ("True", remark.message)
     assert emitted(first) == [(Reason.STEPS_SKIPPED, remark.message)]
@@ -180,7 +180,7 @@ def test_what_the_guards_do_is_said_for_128_steps(reason: str) -> None:
 
 
 def test_another_precision_than_asked_for_is_said_until_an_attempt_trains_without() -> None:
-    remark = Remark(reason="PrecisionUnavailable", message="fp8 was asked for, which cpu does not have")
+    remark = RankWarning(reason="PrecisionUnavailable", message="fp8 was asked for, which cpu does not have")
     first = after_remarks(status(), remark)
     assert condition(first, "PrecisionUnavailable") == ("True", remark.message)
     assert condition(first, "StepsSkipped") is None
@@ -199,7 +199,7 @@ def test_a_text_without_end_is_cut_and_told_once() -> None:
     """The API server would refuse the whole status for it."""
 
     def after(persisted: JobStatus) -> Plan:
-        return planner.plan(world(job(persisted), PODS, {0: trains(0), 1: trains(1, shortages=("x" * 5000,))}))
+        return planner.plan(world(job(persisted), PODS, {0: trains(0), 1: trains(1, resource_pressure=("x" * 5000,))}))
 
     first = after(status())
     assert JobStatus.model_validate(first.status.to_json()) == first.status
@@ -232,28 +232,28 @@ def apart(persisted: JobStatus, *seconds: float) -> World:
     """For how long each slot has asked the next one in vain."""
     nodes = len(seconds)
     seen = {
-        slot: trains(slot, neighbours=(NeighbourSeen(incarnation=(slot + 1) % nodes, silent_seconds=silent_seconds),))
+        slot: trains(slot, peers=(PeerHealth(incarnation=(slot + 1) % nodes, unreachable_seconds=silent_seconds),))
         for slot, silent_seconds in enumerate(seconds)
     }
     return world(job(persisted, nodes=nodes), tuple(map(pod, range(nodes))), seen)
 
 
 def test_pods_that_do_not_reach_each_other_are_told_of_before_their_ranks_count_as_hanging() -> None:
-    assert condition(planner.plan(apart(status(), 59.0, 59.0)), "PodsApart") is None
+    assert condition(planner.plan(apart(status(), 59.0, 59.0)), "NetworkPartition") is None
     first = planner.plan(apart(status(), 61.0, 61.0))
-    told = condition(first, "PodsApart")
+    told = condition(first, "NetworkPartition")
     assert told is not None and told[0] == "True" and "tiny-0-0 (node node0) and tiny-1-1 (node node1)" in told[1]
     assert first.status.attempt == status().attempt, "and nothing is restarted"
-    assert condition(planner.plan(apart(first.status, 0.5, 0.5)), "PodsApart") == ("False", "")
+    assert condition(planner.plan(apart(first.status, 0.5, 0.5)), "NetworkPartition") == ("False", "")
 
 
 def test_of_several_pods_apart_one_pair_is_told_once() -> None:
     first = planner.plan(apart(status(), 0.0, 0.0, 61.0, 0.0))
     then = planner.plan(apart(first.status, 61.0, 61.0, 63.0, 61.0))
-    assert condition(then, "PodsApart") == condition(first, "PodsApart")
+    assert condition(then, "NetworkPartition") == condition(first, "NetworkPartition")
 
 
 def test_after_an_outage_pods_have_time_to_find_each_other() -> None:
     of = apart(status(), 90.0, 90.0)
     back = {uid: replace(agent, steady_seconds=1.0) for uid, agent in of.agents.items()}
-    assert condition(planner.plan(replace(of, agents=back)), "PodsApart") is None
+    assert condition(planner.plan(replace(of, agents=back)), "NetworkPartition") is None

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LEDGER_MAX, Budget, CheckpointRef, LedgerEntry
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, FailureRecord, RestartBudget
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.planner.recovery.backoff import PAUSE_SECONDS
 from tests.support.builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, status, trains, world
 
 
-def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> LedgerEntry:
-    return LedgerEntry(
+def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> FailureRecord:
+    return FailureRecord(
         at="2026-11-30T11:30:00Z",
         reason="RankFailed" if counted else "PodLost",
         fingerprint=fingerprint,
-        counted=counted,
+        counts_toward_limit=counted,
         step=step,
         restored=CheckpointRef(step=restored, attempt=1),
     )
@@ -49,10 +49,13 @@ THROWN_BACK = failed(1000, 500, counted=False)
         "eight with progress",
     ],
 )
-def test_a_job_that_gets_nowhere_ends(ledger: tuple[LedgerEntry, ...], step: int, ends: bool) -> None:
+def test_a_job_that_gets_nowhere_ends(ledger: tuple[FailureRecord, ...], step: int, ends: bool) -> None:
     error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
     now = status(
-        ledger=ledger, highest_step=1000, restored=CheckpointRef(step=500, attempt=1), started_at="2026-11-30T08:00:00Z"
+        failure_history=ledger,
+        highest_step=1000,
+        restored=CheckpointRef(step=500, attempt=1),
+        start_time="2026-11-30T08:00:00Z",
     )
     of = world(
         job(now, training={"steps": 5000}), PODS, {0: ended(0, 1, step=step, failure=error), 1: trains(1, step=step)}
@@ -60,7 +63,7 @@ def test_a_job_that_gets_nowhere_ends(ledger: tuple[LedgerEntry, ...], step: int
     assert (planner.plan(of).reason is Reason.CRASH_LOOP) == ends
 
 
-RAN = status(State.RESTARTING, highest_step=17, ledger=(failed(17, 16),), started_at="2026-11-30T08:00:00Z")
+RAN = status(State.RESTARTING, highest_step=17, failure_history=(failed(17, 16),), start_time="2026-11-30T08:00:00Z")
 """Its ranks have not got anywhere since the failure."""
 LONG_AGO = failed(17, 16).model_copy(update={"at": "2026-11-30T10:00:00Z"})
 
@@ -82,7 +85,7 @@ def stale(now: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: 
 
 
 def goes_on(plan: Plan) -> JobStatus:
-    return plan.status.model_copy(update={"released": True})
+    return plan.status.model_copy(update={"ranks_started": True})
 
 
 def test_the_last_try_waits_a_minute() -> None:
@@ -91,12 +94,12 @@ def test_the_last_try_waits_a_minute() -> None:
     assert held.message.endswith(
         "Stale file handle; the same failure came twice without progress: the restart waits until 2026-11-30T12:01:00Z"
     )
-    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.ledger == RAN.ledger
+    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.failure_history == RAN.failure_history
     assert planner.plan(stale(held.status, 59)).recheck_after == 1
     again = planner.plan(stale(held.status, PAUSE_SECONDS))
-    assert (again.status.attempt, again.status.pause) == (2, None)
+    assert (again.status.attempt, again.status.backoff) == (2, None)
     assert again.status.budget is not None and again.status.budget.used == 1, "it was the job's own"
-    stages = again.status.ledger[-1].stages
+    stages = again.status.failure_history[-1].stages
     assert stages is not None and (stages.detect, stages.decide) == (2100, 60000)
     ends = planner.plan(stale(goes_on(again), 62))
     assert ends.reason is Reason.CRASH_LOOP, "it has waited"
@@ -123,27 +126,27 @@ def test_all_others_are_made_at_once(why: str, before: dict[str, Any], fields: d
 
 
 def test_a_script_that_has_run_for_long_waits_too() -> None:
-    script = RAN.model_copy(update={"highest_step": 0, "proven": True, "ledger": (failed(0, 0),)})
-    assert planner.plan(stale(script, step=0, command=["x"])).status.pause is not None
+    script = RAN.model_copy(update={"highest_step": 0, "min_uptime_reached": True, "failure_history": (failed(0, 0),)})
+    assert planner.plan(stale(script, step=0, command=["x"])).status.backoff is not None
 
 
 def test_a_budget_from_a_time_to_come_is_none() -> None:
     """The clock was put back since."""
-    spent = status(budget=Budget(times=("2026-12-01T12:00:00Z",) * 10))
+    spent = status(budget=RestartBudget(times=("2026-12-01T12:00:00Z",) * 10))
     after = planner.plan(world(job(spent), PODS, {0: ended(0, 1), 1: trains(1)})).status
-    assert after.state is State.RESTARTING and after.budget == Budget(times=("2026-11-30T12:00:00Z",))
+    assert after.state is State.RESTARTING and after.budget == RestartBudget(times=("2026-11-30T12:00:00Z",))
 
 
-@pytest.mark.parametrize(("recent", "reason"), [(9, Reason.RANK_FAILED), (10, Reason.RESTART_BUDGET_SPENT)])
+@pytest.mark.parametrize(("recent", "reason"), [(9, Reason.RANK_FAILED), (10, Reason.RESTART_LIMIT_EXCEEDED)])
 def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> None:
-    budget = Budget(times=("2026-11-30T10:59:59Z", *["2026-11-30T11:59:00Z"] * recent))
+    budget = RestartBudget(times=("2026-11-30T10:59:59Z", *["2026-11-30T11:59:00Z"] * recent))
     plan = planner.plan(stale(status(budget=budget)))
     assert plan.reason is reason
     assert plan.status.budget is not None and plan.status.budget.used == recent + 1
 
 
 def preempt_repeatedly(current: JobStatus) -> JobStatus:
-    for _ in range(LEDGER_MAX + 1):
+    for _ in range(MAX_FAILURE_HISTORY + 1):
         plan = planner.plan(world(job(current), PODS[:1], {0: trains(0, current.attempt)}))
         assert plan.reason is Reason.POD_DELETED
         current = goes_on(plan)
@@ -151,12 +154,12 @@ def preempt_repeatedly(current: JobStatus) -> JobStatus:
 
 
 @pytest.mark.parametrize(("setback", "is_loop"), [((), True), ((failed(17, 5, counted=False),), False)])
-def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[LedgerEntry, ...], is_loop: bool) -> None:
-    before = RAN.model_copy(update={"ledger": (failed(17, 16), failed(17, 16), *setback)})
+def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[FailureRecord, ...], is_loop: bool) -> None:
+    before = RAN.model_copy(update={"failure_history": (failed(17, 16), failed(17, 16), *setback)})
     assert (planner.plan(stale(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
 
 
 def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
     rollbacks = (failed(17, 16).model_copy(update={"reason": "RolledBack"}),) * 2
-    before = RAN.model_copy(update={"ledger": rollbacks + tuple(failed(step, 16) for step in range(20, 30))})
-    assert preempt_repeatedly(before).ledger[:2] == rollbacks
+    before = RAN.model_copy(update={"failure_history": rollbacks + tuple(failed(step, 16) for step in range(20, 30))})
+    assert preempt_repeatedly(before).failure_history[:2] == rollbacks

@@ -39,7 +39,7 @@ def ending(first: Report, second: Report | None, silent_seconds: float = 0.1, **
 
 
 def standing(slot: int, seconds: float, phase: str = "step") -> Report:
-    return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds),))
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds),))
 
 
 @pytest.mark.parametrize(
@@ -49,13 +49,13 @@ def standing(slot: int, seconds: float, phase: str = "step") -> Report:
         ending(trains(0), trains(1), deleting=True),
         ending(ended(0, STOPPED), ended(1, STOPPED, uploads_done=True)),
         ending(ended(0, STOPPED), None),
-        ending(ended(0, STOPPED), ended(1, STOPPED, ending=True), phase="Running"),
+        ending(ended(0, STOPPED), ended(1, STOPPED, terminating=True), phase="Running"),
     ],
     ids=["asked", "deleted by hand", "the others still upload", "it has gone before them", "its node shuts down"],
 )
 def test_a_last_checkpoint_is_waited_for(of: World) -> None:
     plan = planner.plan(of)
-    assert (plan.reason, plan.status.attempt) == (Reason.LEAVING, 1)
+    assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_a_last_checkpoint_is_waited_for(of: World) -> None:
         (
             ending(
                 ended(0, STOPPED, uploads_done=True),
-                ended(1, STOPPED, uploads_done=True, ending=True),
+                ended(1, STOPPED, uploads_done=True, terminating=True),
                 phase="Running",
             ),
             Reason.POD_DELETED,
@@ -98,7 +98,7 @@ def test_a_new_operator_waits_for_the_agents_of_pods_that_end(heard: tuple[int, 
     of = ending(trains(0), trains(1))
     agents = {pod.uid: of.agents[pod.uid] for pod in of.pods if pod.slot in heard}
     plan = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=1.0))
-    assert (plan.reason, plan.status.attempt) == (Reason.LEAVING, 1)
+    assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
     late = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=16.0))
     assert (late.reason, late.status.attempt) == (Reason.POD_EVICTED, 2)
 
@@ -115,7 +115,7 @@ def test_a_job_that_is_resumed_waits_for_the_last_checkpoint_of_a_pod_that_ends(
 
 def test_a_script_that_ends_well_because_it_was_asked_to_has_not_done_its_work() -> None:
     """`on SIGTERM: save(); sys.exit(0)` is what most do. Its node shuts down, and the API server does not know yet."""
-    asked = ended(0, 0, ending=True, uploads_done=True)
+    asked = ended(0, 0, terminating=True, uploads_done=True)
     of = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: asked})
     assert planner.plan(of).status.state is State.RUNNING
     gone = planner.plan(replace(of, pods=(pod(0, phase="Succeeded"),)))
@@ -128,20 +128,20 @@ def test_a_pod_with_more_time_to_end_has_it_for_longer_steps() -> None:
     of = ending(standing(0, 290.0), trains(1))
     long = job(status(), podTemplate={"spec": {"terminationGracePeriodSeconds": 600}})
     plan = planner.plan(replace(of, job=long))
-    assert plan.reason is Reason.LEAVING
+    assert plan.reason is Reason.DRAINING
     assert {directive.grace_seconds for directive in plan.directives.values()} == {300}
 
 
-@pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.LEAVING), (31.0, Reason.POD_EVICTED)])
+@pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.DRAINING), (31.0, Reason.POD_EVICTED)])
 def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason: Reason) -> None:
     """It does not tell that it moves; since its end it prints nothing."""
-    rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, silent_seconds=seconds)
+    rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, no_output_seconds=seconds)
     assert planner.plan(ending(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
 
 
 @pytest.mark.parametrize(
     ("watchdog", "mode", "reason"),
-    [(True, "Restart", Reason.LEAVING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
+    [(True, "Restart", Reason.DRAINING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
 )
 def test_a_pod_stays_on_a_leaving_node_where_living_ranks_are_left_alone(
     watchdog: bool, mode: str, reason: Reason
@@ -167,19 +167,21 @@ def test_no_pod_returns_to_a_node_that_is_about_to_go(pod_1: Pod, node: dict[str
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
     seen = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
     left = planner.plan(seen).status
-    assert [one.node for one in left.avoided] == ["node1"] * kept_off
+    assert [one.node for one in left.excluded_nodes] == ["node1"] * kept_off
     if not kept_off:
         return
-    gone = left.model_copy(update={"released": False})
+    gone = left.model_copy(update={"ranks_started": False})
     made = replace(seen, job=job(gone), pods=(pod(0),))
-    assert made.job.keeps_off == ("node1",) and planner.plan(made).status.avoided == left.avoided
+    assert made.job.keeps_off == ("node1",) and planner.plan(made).status.excluded_nodes == left.excluded_nodes
     nowhere = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made.now)
     late = replace(made, pods=(pod(0), nowhere), now=made.now + timedelta(seconds=60))
     plan = planner.plan(late)
     assert plan.reason is Reason.UNSCHEDULABLE and plan.message.endswith("it keeps off node1")
     another = {"node1": Node(name="node1", ready=True, unreachable=False)}
     for nodes in ({}, another):
-        assert planner.plan(replace(late, nodes=nodes)).status.avoided == (), "it is gone, or another has its name"
+        assert planner.plan(replace(late, nodes=nodes)).status.excluded_nodes == (), (
+            "it is gone, or another has its name"
+        )
 
 
 def test_more_nodes_about_to_go_than_the_status_has_room_for_are_left_at_once() -> None:

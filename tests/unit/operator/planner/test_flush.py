@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import AvoidedNode, CheckpointSeen, Condition, ExclusionReason, Pause
+from ciuic_api.status.job import Condition, ExcludedNode, ExclusionReason, ObservedCheckpoint, RestartBackoff
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
@@ -34,14 +34,14 @@ from tests.support.builders import (
 from tests.unit.operator.planner_cases.fixtures import creates, deletes, drained, ledger, silent
 
 HELD = (checkpoint(90), checkpoint(80))
-STALE = Condition(type="CheckpointStale", status="True", reason="UploadsFail", last_transition_time="x")
-SUSPECT = AvoidedNode(
-    reason=ExclusionReason.REPEATED_FAILURES, node="node1", why="2 failures in a row", until="2026-12-01T00:00:00Z"
+STALE = Condition(type="CheckpointStale", status="True", reason="UploadsFailing", last_transition_time="x")
+SUSPECT = ExcludedNode(
+    reason=ExclusionReason.REPEATED_FAILURES, node="node1", message="2 failures in a row", until="2026-12-01T00:00:00Z"
 )
 LEAVES = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
 
 
-MEMORY = CheckpointSeen(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30T11:59:00Z")
+MEMORY = ObservedCheckpoint(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30T11:59:00Z")
 
 
 def prepares(persisted: JobStatus, suspend: bool = False, **fields: Any) -> World:
@@ -52,8 +52,8 @@ def prepares(persisted: JobStatus, suspend: bool = False, **fields: Any) -> Worl
 
 def saved(of: World) -> World:
     """Slot 0 has committed what was asked for."""
-    first = quiet(0, 2, held=HELD, run=run_state(2, manifests=(HELD[0],)), uploads_done=True)
-    second = quiet(1, 2, held=HELD, uploads_done=True)
+    first = quiet(0, 2, local_checkpoints=HELD, run=run_state(2, manifests=(HELD[0],)), uploads_done=True)
+    second = quiet(1, 2, local_checkpoints=HELD, uploads_done=True)
     return replace(world(of.job, PODS, {0: first, 1: second}), now=of.now + timedelta(seconds=5))
 
 
@@ -65,7 +65,9 @@ def follow(of: World, plan: Plan, seconds: float = 1.0) -> World:
     return replace(of, job=replace(of.job, status=plan.status), now=of.now + timedelta(seconds=seconds))
 
 
-AVOIDS = restarting(highest_step=95, ledger=ledger(95), avoided=(SUSPECT,), state_since="2026-11-30T11:59:58Z")
+AVOIDS = restarting(
+    highest_step=95, failure_history=ledger(95), excluded_nodes=(SUSPECT,), state_since="2026-11-30T11:59:58Z"
+)
 
 
 def test_a_pod_leaves_its_node_once_what_it_holds_is_in_s3() -> None:
@@ -81,17 +83,17 @@ def test_a_pod_leaves_its_node_once_what_it_holds_is_in_s3() -> None:
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_it_stays_where_s3_takes_nothing(by_hand: bool) -> None:
     """The ranks start in it once more, rather than anew at step 0 or at a checkpoint of yesterday."""
-    stale = AVOIDS.model_copy(update={"conditions": (STALE,), "avoided": () if by_hand else (SUSPECT,)})
+    stale = AVOIDS.model_copy(update={"conditions": (STALE,), "excluded_nodes": () if by_hand else (SUSPECT,)})
     fails = UploadState(pending=1, failing_seconds=900.0, message="timeout")
     of = prepares(stale, upload=fails)
     of = replace(of, job=replace(of.job, avoid_nodes=("node1",) if by_hand else ()))
     plan = planner.plan(of)
-    assert (plan.reason, plan.status.released) == (Reason.RESTORING, True)
+    assert (plan.reason, plan.status.ranks_started) == (Reason.RESTORING, True)
     assert plan.status.restored is not None and plan.status.restored.step == 90
 
 
 def test_while_s3_takes_parts_of_a_large_one_the_pod_is_waited_for() -> None:
-    takes = UploadState(pending=1, failing_seconds=900.0, goes_on=True)
+    takes = UploadState(pending=1, failing_seconds=900.0, progressing=True)
     assert planner.plan(prepares(AVOIDS, upload=takes)).reason is Reason.SAVING_CHECKPOINT
 
 
@@ -100,7 +102,7 @@ def test_where_no_rank_can_run_s3_is_waited_for() -> None:
     of = prepares(stale, upload=UploadState(pending=1, failing_seconds=900.0), gpu_faults=(GpuFault(gpu=0, xid=79),))
     plan = planner.plan(of)
     assert plan.reason is Reason.WAITING_FOR_STORE and "pod tiny-1-1 can run no ranks" in plan.message
-    assert not plan.status.released and asked(plan) == {HELD[0]}
+    assert not plan.status.ranks_started and asked(plan) == {HELD[0]}
 
 
 def test_what_a_pod_beside_a_broken_gpu_holds_is_in_s3_before_somebody_reboots_its_node() -> None:
@@ -111,30 +113,32 @@ def test_what_a_pod_beside_a_broken_gpu_holds_is_in_s3_before_somebody_reboots_i
 @pytest.mark.parametrize("again", [False, True], ids=["of the site", "before the last try"])
 def test_a_pod_that_is_drained_during_a_pause_takes_no_copy_with_it(again: bool) -> None:
     """The pause before a last try ends with it: its pod was deleted, which is another failure."""
-    pause = Pause(since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z", why="x", again=again)
-    dead = {0: trains(0, held=HELD), 1: ended(1, 1, held=HELD)}
-    before = world(job(status(State.RESTARTING, highest_step=95, pause=pause)), PODS, dead)
+    pause = RestartBackoff(
+        since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z", message="x", repeated_failure=again
+    )
+    dead = {0: trains(0, local_checkpoints=HELD), 1: ended(1, 1, local_checkpoints=HELD)}
+    before = world(job(status(State.RESTARTING, highest_step=95, backoff=pause)), PODS, dead)
     plan = planner.plan(drained(before, 1))
-    assert plan.reason is (Reason.POD_DELETED if again else Reason.SITE_FAULT)
-    assert (plan.status.pause is None, plan.status.attempt) == (again, 2 if again else 1)
+    assert plan.reason is (Reason.POD_DELETED if again else Reason.CORRELATED_FAILURE)
+    assert (plan.status.backoff is None, plan.status.attempt) == (again, 2 if again else 1)
     assert asked(plan) == {HELD[0]}
     assert not plan.directives[PODS[1].uid].run, "no rank starts there any more"
 
 
 def test_a_pod_in_which_ranks_got_nowhere_twice_is_not_tried_until_the_job_fails() -> None:
     """A third failure without progress would end the job, with a free node beside it."""
-    twice = AVOIDS.model_copy(update={"ledger": ledger(95, 95)})
+    twice = AVOIDS.model_copy(update={"failure_history": ledger(95, 95)})
     stale = twice.model_copy(update={"conditions": (STALE,)})
     plan = planner.plan(prepares(stale, upload=UploadState(pending=1, failing_seconds=900.0, message="timeout")))
-    assert plan.reason is Reason.WAITING_FOR_STORE and not plan.status.released and asked(plan) == {HELD[0]}
+    assert plan.reason is Reason.WAITING_FOR_STORE and not plan.status.ranks_started and asked(plan) == {HELD[0]}
     before = prepares(twice)
     unsaved = planner.plan(follow(before, planner.plan(before), STARTING_SECONDS))
-    assert deletes("tiny-1-1")(unsaved) and not unsaved.status.released
+    assert deletes("tiny-1-1")(unsaved) and not unsaved.status.ranks_started
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_a_pod_whose_container_does_not_start_saves_nothing(by_hand: bool) -> None:
-    of = prepares(AVOIDS.model_copy(update={"avoided": () if by_hand else (SUSPECT,)}))
+    of = prepares(AVOIDS.model_copy(update={"excluded_nodes": () if by_hand else (SUSPECT,)}))
     pods = (PODS[0], replace(PODS[1], waiting_reason="CrashLoopBackOff", running_since=None, restarts=7))
     of = replace(of, pods=pods, job=replace(of.job, avoid_nodes=("node1",) if by_hand else ()))
 
@@ -170,7 +174,10 @@ def test_an_operator_that_hears_nobody_yet_lets_no_copy_go() -> None:
 
 
 def test_a_copy_in_the_neighbours_memory_is_enough() -> None:
-    reports = {0: quiet(0, 2, held=HELD, kept=HELD), 1: quiet(1, 2, held=HELD, kept=HELD)}
+    reports = {
+        0: quiet(0, 2, local_checkpoints=HELD, replica_checkpoints=HELD),
+        1: quiet(1, 2, local_checkpoints=HELD, replica_checkpoints=HELD),
+    }
     assert deletes("tiny-1-1")(planner.plan(world(job(AVOIDS), PODS, reports)))
 
 
@@ -187,9 +194,11 @@ def test_suspended_before_ranks_run_again() -> None:
 
 
 def test_suspended_while_failed_ranks_wait_for_the_site() -> None:
-    pause = Pause(until="2026-11-30T12:10:00Z", why="9 of 20 jobs have failed of late", free=True)
-    paused = status(State.RESTARTING, reason="SiteFault", highest_step=95, pause=pause)
-    dead = {slot: ended(slot, 1, step=95, held=HELD, uploads_done=True) for slot in (0, 1)}
+    pause = RestartBackoff(
+        until="2026-11-30T12:10:00Z", message="9 of 20 jobs have failed of late", exempt_from_limit=True
+    )
+    paused = status(State.RESTARTING, reason="CorrelatedFailure", highest_step=95, backoff=pause)
+    dead = {slot: ended(slot, 1, step=95, local_checkpoints=HELD, uploads_done=True) for slot in (0, 1)}
     before = world(job(paused, runPolicy={"suspend": True}), PODS, dead)
     first = planner.plan(before)
     plan = planner.plan(follow(before, first))
@@ -197,17 +206,17 @@ def test_suspended_while_failed_ranks_wait_for_the_site() -> None:
 
 
 def test_ranks_that_live_write_a_last_checkpoint_themselves() -> None:
-    running = {slot: trains(slot, held=HELD) for slot in (0, 1)}
+    running = {slot: trains(slot, local_checkpoints=HELD) for slot in (0, 1)}
     assert asked(planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, running))) == {None}
 
 
 def test_what_a_failed_job_has_in_memory_is_saved_for_whoever_applies_it_again() -> None:
-    dead = {0: trains(0, held=HELD), 1: ended(1, 1, held=HELD)}
+    dead = {0: trains(0, local_checkpoints=HELD), 1: ended(1, 1, local_checkpoints=HELD)}
     before = world(job(status(highest_step=95), watchdog=False), PODS, dead)
     plan = planner.plan(before)
     assert plan.status.state is State.FAILED and asked(plan) == {HELD[0]}
     assert all(directive.finish and directive.grace_seconds == 300 for directive in plan.directives.values())
-    uploads = {slot: quiet(slot, 1, held=HELD, uploads_done=slot == 1) for slot in (0, 1)}
+    uploads = {slot: quiet(slot, 1, local_checkpoints=HELD, uploads_done=slot == 1) for slot in (0, 1)}
     later = replace(world(replace(before.job, status=plan.status), PODS, uploads), now=before.now)
     assert deletes("tiny-1-1")(planner.plan(follow(later, plan, 300.0))), "it has nothing to upload, and lingers"
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(follow(later, plan, 331.0)))
@@ -222,8 +231,8 @@ def test_what_a_failed_job_has_in_memory_is_saved_for_whoever_applies_it_again()
 
 def test_a_damaged_checkpoint_is_not_saved() -> None:
     """Whoever applies the job again would start from it."""
-    found = RestoreFailure(checkpoint=HELD[0], why="it differs from what was saved")
-    ranks = {0: trains(0, held=HELD), 1: ended(1, 1, held=HELD, restore_failed=found)}
+    found = RestoreFailure(checkpoint=HELD[0], message="it differs from what was saved")
+    ranks = {0: trains(0, local_checkpoints=HELD), 1: ended(1, 1, local_checkpoints=HELD, restore_failed=found)}
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, ranks))
     assert (plan.reason, plan.status.state) == (Reason.WATCHDOG_OFF, State.FAILED) and asked(plan) == {None}
     before_a_pod_goes = AVOIDS.model_copy(update={"quarantined": plan.status.quarantined})
@@ -232,8 +241,8 @@ def test_a_damaged_checkpoint_is_not_saved() -> None:
 
 @pytest.mark.parametrize(("to_step", "reason"), [(None, Reason.DIVERGED), (80, Reason.WATCHDOG_OFF)])
 def test_a_model_that_went_wrong_is_not_saved(to_step: int | None, reason: Reason) -> None:
-    asks = Rollback(why="the loss stays high", to_step=to_step)
-    wrong = {slot: trains(slot, held=HELD, rollback=asks) for slot in (0, 1)}
+    asks = Rollback(message="the loss stays high", to_step=to_step)
+    wrong = {slot: trains(slot, local_checkpoints=HELD, rollback=asks) for slot in (0, 1)}
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, wrong))
     assert plan.reason is reason and asked(plan) == {None}
 
@@ -245,7 +254,7 @@ def test_slow_uploads_are_waited_for() -> None:
 
 
 def starting(slot: int) -> Report:
-    return trains(slot, 2, held=HELD, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
+    return trains(slot, 2, local_checkpoints=HELD, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
 
 
 def test_a_node_that_is_about_to_go_is_left_after_a_step() -> None:
@@ -255,10 +264,10 @@ def test_a_node_that_is_about_to_go_is_left_after_a_step() -> None:
     now = status(State.RESTARTING, 2, reason="Restoring", restored=restored, lineage=lineage)
     loads = replace(world(job(now), PODS, {0: starting(0), 1: starting(1)}), nodes=LEAVES)
     assert planner.plan(loads).reason is Reason.RESTORING
-    let_go = {slot: quiet(slot, 2, held=HELD) for slot in (0, 1)}
+    let_go = {slot: quiet(slot, 2, local_checkpoints=HELD) for slot in (0, 1)}
     assert planner.plan(replace(world(job(now), PODS, let_go), nodes=LEAVES)).reason is Reason.RESTORING
     moves = replace(world(job(now), PODS, {0: trains(0, 2, 91), 1: trains(1, 2, 91)}), nodes=LEAVES)
-    assert planner.plan(moves).reason is Reason.LEAVING
+    assert planner.plan(moves).reason is Reason.DRAINING
 
 
 def test_before_ranks_run_such_a_node_is_left_once_all_is_in_s3() -> None:
@@ -269,13 +278,15 @@ def test_before_ranks_run_such_a_node_is_left_once_all_is_in_s3() -> None:
 
 
 def test_what_s3_has_is_not_asked_for() -> None:
-    of = restarting(highest_step=95, avoided=(SUSPECT,), last_committed=committed(90))
+    of = restarting(highest_step=95, excluded_nodes=(SUSPECT,), last_committed=committed(90))
     plan = planner.plan(prepares(of))
     assert deletes("tiny-1-1")(plan) and asked(plan) == {None}
 
 
 def test_a_new_operator_does_not_take_silence_for_nothing_to_save() -> None:
-    suspending = status(State.SUSPENDING, 2, released=False, parent=1, lineage=AVOIDS.lineage, last_checkpoint=MEMORY)
+    suspending = status(
+        State.SUSPENDING, 2, ranks_started=False, parent=1, lineage=AVOIDS.lineage, last_checkpoint=MEMORY
+    )
     of = replace(prepares(suspending, suspend=True), agents={}, hub_started_seconds_ago=2.0)
     assert not deletes("tiny-0-0", "tiny-1-1")(planner.plan(of))
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(replace(of, hub_started_seconds_ago=16.0)))
@@ -284,7 +295,7 @@ def test_a_new_operator_does_not_take_silence_for_nothing_to_save() -> None:
 def test_s3_has_its_time_from_its_return_on() -> None:
     """It was away for longer than a pod is waited for."""
     back = STALE.model_copy(update={"status": "False", "last_transition_time": "2026-11-30T11:59:50Z"})
-    of = AVOIDS.model_copy(update={"conditions": (back,), "state_since": "2026-11-30T11:00:00Z", "ledger": ()})
+    of = AVOIDS.model_copy(update={"conditions": (back,), "state_since": "2026-11-30T11:00:00Z", "failure_history": ()})
     assert planner.plan(prepares(of)).reason is Reason.SAVING_CHECKPOINT
 
 
@@ -301,6 +312,6 @@ def test_all_nodes_that_are_about_to_go_are_left_at_once() -> None:
     pods = tuple(map(pod, range(12)))
     reports = {slot: quiet(slot, 2) for slot in range(12)}
     failed = SUSPECT.model_copy(update={"node": "bad"})
-    plan = planner.plan(world(job(restarting(avoided=(failed,)), nodes=12), pods, reports, nodes=nodes))
+    plan = planner.plan(world(job(restarting(excluded_nodes=(failed,)), nodes=12), pods, reports, nodes=nodes))
     assert deletes(*(one.name for one in pods[1:]))(plan)
-    assert {one.node for one in plan.status.avoided} == {"bad", *nodes}
+    assert {one.node for one in plan.status.excluded_nodes} == {"bad", *nodes}

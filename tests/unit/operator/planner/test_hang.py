@@ -9,8 +9,8 @@ from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
-from ciuic_api.status.job import JobStatus, LedgerEntry, Pace, State
-from ciuic_api.wire.messages import Evidence, GpuFault, NeighbourSeen, PhaseTime, RankState, Report, Stack
+from ciuic_api.status.job import FailureRecord, JobStatus, PhaseDuration, State
+from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import EmitEvent, Node, Plan, World
 from ciuic_operator.core.phase_timeouts import pace_key
@@ -23,28 +23,30 @@ from tests.unit.operator.planner_cases.fixtures import silent
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
 IN_A_LOOP = ("team/train.py:7 crunch", "team/train.py:90 main")
 PACE = (
-    Pace(phase=Phase.STEP, p99_milliseconds=2_000),
-    Pace(phase=Phase.EVAL, p99_milliseconds=20_000),
-    Pace(phase=Phase.DATA, p99_milliseconds=1),
+    PhaseDuration(phase=Phase.STEP, p99_milliseconds=2_000),
+    PhaseDuration(phase=Phase.EVAL, p99_milliseconds=20_000),
+    PhaseDuration(phase=Phase.DATA, p99_milliseconds=1),
 )
 
 
 def learned(**fields: Any) -> JobStatus:
-    return status(paces=PACE, paces_of=pace_key(job().spec), **fields)
+    return status(phase_durations=PACE, phase_durations_hash=pace_key(job().spec), **fields)
 
 
 def stands(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
-    rank = RankState(rank=slot, phase=Phase(phase), step=17, unmoved_seconds=seconds)
+    rank = RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds)
     return trains(slot, ranks=(rank,), **fields)
 
 
-def seen(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Evidence:
-    return Evidence(attempt=1, number=number, stacks=(Stack(rank=slot, frames=frames, process_state="S", **fields),))
+def seen(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Diagnostics:
+    return Diagnostics(
+        attempt=1, request_id=number, stacks=(Stack(rank=slot, frames=frames, process_state="S", **fields),)
+    )
 
 
 def asked(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
     since = (NOW - timedelta(seconds=seconds_ago)).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return learned(evidence_number=1, evidence_since=since, **fields)
+    return learned(diagnostics_request_id=1, diagnostics_request_time=since, **fields)
 
 
 def of(found: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:
@@ -56,7 +58,7 @@ def of(found: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) 
 
 
 def numbers(decided: Plan) -> set[int]:
-    return {directive.evidence for directive in decided.directives.values()}
+    return {directive.diagnostics_request_id for directive in decided.directives.values()}
 
 
 LIMIT = 30.0
@@ -78,7 +80,7 @@ LIMIT = 30.0
 def test_no_standstill(why: str, reports: tuple[Report, ...]) -> None:
     decided = plan(of(learned(), *reports))
     assert decided.reason is Reason.TRAINING
-    assert decided.status.evidence_since is None
+    assert decided.status.diagnostics_request_time is None
 
 
 @pytest.mark.parametrize(
@@ -113,9 +115,9 @@ def test_first_stacks_are_asked_for() -> None:
 
 
 def test_all_stacks_are_waited_for_but_not_long() -> None:
-    reports = (stands(0, 33.0, evidence=seen(0, IN_COLLECTIVE)), stands(1, 33.0))
+    reports = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 33.0))
     assert plan(of(asked(5.0), *reports)).reason is Reason.STALLED
-    late = (stands(0, 41.0, evidence=seen(0, IN_COLLECTIVE)), stands(1, 41.0))
+    late = (stands(0, 41.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 41.0))
     told = plan(of(asked(11.0), *late))
     assert "name nobody" in told.message and not told.urgent, "a storage that stands still stalls all jobs at once"
     assert "name nobody" in plan(of(asked(-3600.0), *late)).message, "nor for an hour when the clock is put back"
@@ -123,25 +125,25 @@ def test_all_stacks_are_waited_for_but_not_long() -> None:
 
 def test_a_culprit_makes_it_a_hang() -> None:
     waits, stuck = (
-        changed(seen(slot, frames), place=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
+        changed(seen(slot, frames), uri=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
         for slot, frames in enumerate((IN_COLLECTIVE, IN_A_LOOP))
     )
-    reports = (stands(0, 33.0, evidence=waits), stands(1, 33.0, evidence=stuck))
+    reports = (stands(0, 33.0, diagnostics=waits), stands(1, 33.0, diagnostics=stuck))
     decided = plan(of(asked(), *reports))
     assert (decided.reason, decided.status.attempt, decided.status.state) == (Reason.HANG, 2, State.RESTARTING)
     failure = decided.status.last_failure
     assert failure is not None
     assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
     assert "rank 1 (slot 1, pod tiny-1-1, node node1) holds them up" in failure.message
-    assert failure.evidence == "s3://b/evidence/a1/slot-00001-1.json"
-    assert decided.status.evidence_since is None
+    assert failure.diagnostics_uri == "s3://b/evidence/a1/slot-00001-1.json"
+    assert decided.status.diagnostics_request_time is None
     assert decided.status.restarts.software == 1
     assert {type(action) for action in decided.actions} == {EmitEvent}, "no pod is touched"
 
 
 def test_without_culprit_it_takes_three_times_as_long() -> None:
     def still(seconds: float) -> Plan:
-        reports = (stands(slot, seconds, evidence=seen(slot, IN_COLLECTIVE)) for slot in (0, 1))
+        reports = (stands(slot, seconds, diagnostics=seen(slot, IN_COLLECTIVE)) for slot in (0, 1))
         return plan(of(asked(), *reports))
 
     assert still(3 * LIMIT - 1).reason is Reason.STALLED
@@ -169,7 +171,7 @@ def test_storage_that_is_away_is_waited_for(
 ) -> None:
     """A restart brings it back no sooner, and three of them would end the job."""
     both = enumerate((first, second))
-    reports = [stands(slot, 20_000.0, phase=phase, evidence=seen(slot, frames)) for slot, (phase, frames) in both]
+    reports = [stands(slot, 20_000.0, phase=phase, diagnostics=seen(slot, frames)) for slot, (phase, frames) in both]
     decided = plan(of(asked(), *reports))
     assert decided.reason is reason
     if reason is Reason.STALLED:
@@ -181,7 +183,7 @@ def test_storage_that_is_away_is_waited_for(
 @pytest.mark.parametrize("scripted", [True, False])
 def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> None:
     """A script's workers may be in a deadlock; and who sets a limit wants it kept."""
-    reports = [stands(slot, 20_000.0, phase=Phase.DATA, evidence=seen(slot, FROM_DISK)) for slot in (0, 1)]
+    reports = [stands(slot, 20_000.0, phase=Phase.DATA, diagnostics=seen(slot, FROM_DISK)) for slot in (0, 1)]
     block: dict[str, Any] = {} if scripted else {"timeouts": {"dataSeconds": 900}}
     found = of(asked(), *reports, **block)
     if scripted:
@@ -193,8 +195,8 @@ def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> No
 def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
     stopped = changed(seen(1, FROM_S3).stacks[0], process_state="T")
     reports = (
-        stands(0, 700.0, phase=Phase.DATA, evidence=seen(0, FROM_S3)),
-        stands(1, 700.0, phase=Phase.DATA, evidence=changed(seen(1, FROM_S3), stacks=(stopped,))),
+        stands(0, 700.0, phase=Phase.DATA, diagnostics=seen(0, FROM_S3)),
+        stands(1, 700.0, phase=Phase.DATA, diagnostics=changed(seen(1, FROM_S3), stacks=(stopped,))),
     )
     assert plan(of(asked(), *reports)).reason is Reason.HANG
 
@@ -211,10 +213,10 @@ def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
 def test_beside_a_driver_that_does_not_answer(
     first: tuple[str, ...], second: tuple[str, ...], reason: Reason, slot: int
 ) -> None:
-    silent = (GpuFault(gpu=0, silent=True),)
+    silent = (GpuFault(gpu=0, unresponsive=True),)
     reports = (
-        stands(0, 33.0, evidence=seen(0, first)),
-        stands(1, 33.0, evidence=seen(1, second), gpu_faults=silent),
+        stands(0, 33.0, diagnostics=seen(0, first)),
+        stands(1, 33.0, diagnostics=seen(1, second), gpu_faults=silent),
     )
     decided = plan(of(asked(), *reports))
     failure = decided.status.last_failure
@@ -223,23 +225,23 @@ def test_beside_a_driver_that_does_not_answer(
 
 
 def test_a_silent_driver_ends_nothing_where_gpu_faults_are_only_to_be_told() -> None:
-    silent = (GpuFault(gpu=0, silent=True),)
-    reports = [stands(slot, 33.0, evidence=seen(slot, IN_COLLECTIVE), gpu_faults=silent) for slot in (0, 1)]
+    silent = (GpuFault(gpu=0, unresponsive=True),)
+    reports = [stands(slot, 33.0, diagnostics=seen(slot, IN_COLLECTIVE), gpu_faults=silent) for slot in (0, 1)]
     assert plan(of(asked(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
 
 
-def cut_off(nodes: int, *ledger: LedgerEntry, seconds: float = 33.0, node: str = "node1", free: bool = True) -> World:
+def cut_off(nodes: int, *ledger: FailureRecord, seconds: float = 33.0, node: str = "node1", free: bool = True) -> World:
     """Nobody reaches pod 1, and it nobody, for as long as ranks have stood still."""
 
     def seen_by(slot: int) -> Report:
         silent = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
-        neighbours = tuple(NeighbourSeen(incarnation=other, silent_seconds=since) for other, since in silent.items())
-        return stands(slot, 33.0, evidence=seen(slot, IN_COLLECTIVE), neighbours=neighbours)
+        neighbours = tuple(PeerHealth(incarnation=other, unreachable_seconds=since) for other, since in silent.items())
+        return stands(slot, 33.0, diagnostics=seen(slot, IN_COLLECTIVE), peers=neighbours)
 
     pods = tuple(pod(slot, node=node if slot == 1 else f"node{slot}") for slot in range(nodes))
     there = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "node2", "free")}
     made = job(nodes=nodes)
-    known = asked(ledger=ledger).model_copy(update={"paces_of": pace_key(made.spec)})
+    known = asked(failure_history=ledger).model_copy(update={"phase_durations_hash": pace_key(made.spec)})
     of = world(replace(made, status=known), pods, {slot: seen_by(slot) for slot in range(nodes)}, nodes=there)
     return replace(of, free_nodes={"free": there["free"]}) if free else of
 
@@ -251,8 +253,8 @@ def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> Non
     assert looks_elsewhere(of)
     decided = plan(of)
     failure = decided.status.last_failure
-    assert failure is not None and (decided.reason, failure.slot) == (Reason.PODS_APART, named)
-    assert [one.node for one in decided.status.avoided] == ([] if named is None else ["node1"])
+    assert failure is not None and (decided.reason, failure.slot) == (Reason.NETWORK_PARTITION, named)
+    assert [one.node for one in decided.status.excluded_nodes] == ([] if named is None else ["node1"])
     assert decided.status.restarts.disruption == 1 and "33 s" in decided.message, decided.message
 
 
@@ -266,30 +268,32 @@ def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> Non
 )
 def test_a_cut_that_lasts_is_the_sites(of: dict[str, Any], moves: bool) -> None:
     """Else the pod would move for as long as that takes. However long it was: it was seen before."""
-    (first,) = plan(cut_off(3)).status.ledger
+    (first,) = plan(cut_off(3)).status.failure_history
     before = first.model_copy(update={"step": first.step + 7})  # the restart went back to a checkpoint
     again = plan(cut_off(3, before, seconds=3600.0, **of))
-    assert again.reason is Reason.PODS_APART
-    assert ([one.node for one in again.status.avoided] == ["node1"]) == moves
-    (*_, second) = again.status.ledger
-    assert second.site != moves
+    assert again.reason is Reason.NETWORK_PARTITION
+    assert ([one.node for one in again.status.excluded_nodes] == ["node1"]) == moves
+    (*_, second) = again.status.failure_history
+    assert second.correlated != moves
     if not moves:
-        assert plan(cut_off(3, first, second, seconds=7200.0, **of)).reason is Reason.SITE_FAULT, "restarts wait"
+        assert plan(cut_off(3, first, second, seconds=7200.0, **of)).reason is Reason.CORRELATED_FAILURE, (
+            "restarts wait"
+        )
 
 
 def test_ranks_that_meet_again_while_a_restart_waits() -> None:
     """Before their first step: nothing waits any more, and nobody may read that it does."""
-    (first,) = plan(cut_off(2)).status.ledger
+    (first,) = plan(cut_off(2)).status.failure_history
     waits = plan(cut_off(2, first)).status
-    assert waits.reason == Reason.SITE_FAULT and waits.pause is not None
-    starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, unmoved_seconds=1.0) for slot in (0, 1))
+    assert waits.reason == Reason.CORRELATED_FAILURE and waits.backoff is not None
+    starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, stalled_seconds=1.0) for slot in (0, 1))
     healed = plan(world(job(waits), PODS, {rank.rank: trains(rank.rank, ranks=(rank,)) for rank in starts}))
-    assert (healed.reason, healed.status.pause, healed.status.attempt) == (Reason.RESTORING, None, 1)
+    assert (healed.reason, healed.status.backoff, healed.status.attempt) == (Reason.RESTORING, None, 1)
 
 
 def test_evidence_of_an_earlier_standstill_does_not_count() -> None:
-    old = (stands(0, 33.0, evidence=seen(0, IN_COLLECTIVE, 1)), stands(1, 33.0, evidence=seen(1, IN_A_LOOP, 1)))
-    found = asked().model_copy(update={"evidence_number": 2})
+    old = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE, 1)), stands(1, 33.0, diagnostics=seen(1, IN_A_LOOP, 1)))
+    found = asked().model_copy(update={"diagnostics_request_id": 2})
     assert plan(of(found, *old)).reason is Reason.STALLED
 
 
@@ -297,7 +301,7 @@ def test_who_moves_again_is_left_alone() -> None:
     decided = plan(of(asked(), stands(0, 0.2), stands(1, 0.2)))
     assert decided.reason is Reason.TRAINING
     assert numbers(decided) == {0}
-    assert decided.status.evidence_number == 2, "what was kept belongs to no failure that comes"
+    assert decided.status.diagnostics_request_id == 2, "what was kept belongs to no failure that comes"
     assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "False"
 
 
@@ -305,7 +309,7 @@ def test_a_late_report_is_no_rank_that_moves() -> None:
     """Else each blip would tell people that it is over, and ask all ranks for their stacks again."""
     begun = of(asked(reason="Stalled", message="stands"), stands(0, 33.0), stands(1, 33.0))
     decided = plan(silent(begun, 1, 7.0))
-    assert (decided.reason, decided.message, decided.status.evidence_number) == (Reason.STALLED, "stands", 1)
+    assert (decided.reason, decided.message, decided.status.diagnostics_request_id) == (Reason.STALLED, "stands", 1)
     moves = of(asked(reason="Stalled"), stands(0, 0.2), stands(1, 33.0))
     assert plan(silent(moves, 1, 7.0)).reason is Reason.TRAINING
 
@@ -320,8 +324,8 @@ def test_a_late_report_is_no_rank_that_moves() -> None:
 )
 def test_it_is_said_and_not_acted_on(fields: dict[str, Any], words: str) -> None:
     reports = (
-        stands(0, 900.0, evidence=seen(0, IN_COLLECTIVE)),
-        stands(1, 900.0, evidence=seen(1, IN_A_LOOP)),
+        stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
+        stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
     )
     decided = plan(of(asked(), *reports, **fields))
     assert (decided.reason, decided.status.state, decided.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
@@ -334,12 +338,12 @@ def test_it_is_said_and_not_acted_on(fields: dict[str, Any], words: str) -> None
 def test_a_restart_for_another_reason_ends_the_standstill() -> None:
     """Ranks that start stand still nowhere, and nobody asks for their stacks."""
     reports = (
-        stands(0, 900.0, evidence=seen(0, IN_COLLECTIVE)),
-        stands(1, 900.0, evidence=seen(1, IN_A_LOOP)),
+        stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
+        stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
     )
     still = of(plan(of(asked(), *reports, mode="Notify")).status, *reports, mode="Notify")
     asked_for = plan(replace(still, job=replace(still.job, restart_asked="now")))
-    assert (asked_for.reason, asked_for.status.attempt) == (Reason.RESTART_ASKED, 2)
+    assert (asked_for.reason, asked_for.status.attempt) == (Reason.RESTART_REQUESTED, 2)
     assert numbers(asked_for) == {0}
     assert {c.type: c.status for c in asked_for.status.conditions}["Stalled"] == "False"
 
@@ -351,7 +355,7 @@ def test_a_script_may_evaluate_or_save_for_ten_minutes_without_a_word(phase: str
     def script(seconds: float, **watchdog: Any) -> Plan:
         seen = of(learned(), stands(0, seconds, phase), stands(1, seconds, phase), **watchdog)
         spec = seen.job.spec.model_copy(update={"training": None})
-        known = seen.job.status.model_copy(update={"paces_of": pace_key(spec)})
+        known = seen.job.status.model_copy(update={"phase_durations_hash": pace_key(spec)})
         return plan(replace(seen, job=replace(seen.job, spec=spec, status=known)))
 
     assert script(599.0).reason is Reason.TRAINING
@@ -374,7 +378,7 @@ def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> No
         return tuple(trains(slot, phase_times=times) for slot in (0, 1))
 
     def paces(found: JobStatus, count: int, p99: float) -> dict[str, int]:
-        return {pace.phase: pace.p99_milliseconds for pace in plan(of(found, *told(count, p99))).status.paces}
+        return {pace.phase: pace.p99_milliseconds for pace in plan(of(found, *told(count, p99))).status.phase_durations}
 
     assert paces(status(), 19, 3.0) == {}, "what two slots saw at once was seen once"
     assert paces(status(), 20, 3.0) == {"step": 3000}
@@ -382,4 +386,4 @@ def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> No
     assert paces(learned(), 20, 1.0)["step"] == 2000, "a limit only grows"
     assert paces(learned(), 20, 2.1)["step"] == 2000, "and not by every little"
     assert paces(learned(), 20, 3.0)["step"] == 3000
-    assert paces(status(paces=PACE, paces_of="another"), 20, 1.0) == {"step": 1000}
+    assert paces(status(phase_durations=PACE, phase_durations_hash="another"), 20, 1.0) == {"step": 1000}

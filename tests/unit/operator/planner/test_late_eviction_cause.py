@@ -4,7 +4,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LedgerEntry
+from ciuic_api.status.job import FailureRecord
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, Pod
@@ -32,14 +32,14 @@ class Filling:
         now = pod(1, self.life)
         stopped = {
             0: ended(0, STOPPED_EXIT_CODE, number, uploads_done=True),
-            1: ended(1, STOPPED_EXIT_CODE, number, uploads_done=True, ending=True),
+            1: ended(1, STOPPED_EXIT_CODE, number, uploads_done=True, terminating=True),
         }
         first = self.at(pod(0), now, reports=stopped, after=5.0)
         dead = replace(now, phase="Failed", status_reason="Evicted", status_message=why)
         second = self.at(pod(0), dead, pod(1, self.life + 1), reports={0: quiet(0, number + 1)})
         self.life += 1
         if self.status.state is not State.FAILED:
-            self.status = self.status.model_copy(update={"released": True, "state": State.RUNNING})
+            self.status = self.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
             self.at(pod(0), pod(1, self.life), reports={0: trains(0, number + 1), 1: trains(1, number + 1)})
         return first, second
 
@@ -73,7 +73,7 @@ def test_an_older_life_explains_nothing() -> None:
     """What is left of it says nothing of the next one, which somebody deletes."""
     job = Filling()
     job.fills_its_disk()
-    job.status = job.status.model_copy(update={"ledger": ()})  # which keeps the newest
+    job.status = job.status.model_copy(update={"failure_history": ()})  # which keeps the newest
     old = pod(1, 1, phase="Failed", status_reason="Evicted", status_message=FULL)
     plan = job.at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
     assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
@@ -83,7 +83,9 @@ def test_an_older_life_explains_nothing() -> None:
 
 def test_ranks_that_failed_in_the_same_pod_before_change_nothing() -> None:
     job = Filling()
-    crashed = LedgerEntry(at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counted=True, step=9, slot=1)
-    job.status = job.status.model_copy(update={"ledger": (crashed,)})
+    crashed = FailureRecord(
+        at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counts_toward_limit=True, step=9, slot=1
+    )
+    job.status = job.status.model_copy(update={"failure_history": (crashed,)})
     _, second = job.fills_its_disk()
     assert second.reason is Reason.STORAGE_EXCEEDED

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import AvoidedNode, ExclusionReason
+from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire.messages import GpuFault
 from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, World
@@ -80,7 +80,7 @@ class Job:
     def can_not_restore(self, step: int, *slots: int) -> Plan:
         """Slot 1, or `slots`, find checkpoint `step` damaged; who does not has begun to train from it."""
         number = self.status.attempt
-        failed = RestoreFailure(checkpoint=checkpoint(step), why="rank-00001 fails its checksum")
+        failed = RestoreFailure(checkpoint=checkpoint(step), message="rank-00001 fails its checksum")
         reports = [trains(one, number, step) for one in (0, 1)]
         for slot in slots or (1,):
             reports[slot] = quiet(slot, number, restore_failed=failed)
@@ -91,7 +91,7 @@ class Job:
         return [bad.step for bad in self.status.quarantined]
 
     def goes_on(self, seconds: float) -> None:
-        self.status = self.status.model_copy(update={"released": True, "state": State.RUNNING})
+        self.status = self.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
 
     def fails_twice(self, *slots: int, between: float = 60.0, **how: Any) -> Plan:
         *before, last = slots
@@ -101,7 +101,7 @@ class Job:
         return self.fails(between, last, step=17 + len(before), **how)
 
     def avoided(self) -> dict[str, bool]:
-        return {one.node: one.required for one in self.status.avoided}
+        return {one.node: one.required for one in self.status.excluded_nodes}
 
 
 def deleted(plan: Plan) -> list[str]:
@@ -220,7 +220,7 @@ def test_what_fits_nowhere_else_comes_back() -> None:
 
 
 def test_pods_that_keep_off_nodes_by_order_wait() -> None:
-    one = Job(status=status(State.PENDING, released=False), avoid_nodes=("node1",))
+    one = Job(status=status(State.PENDING, ranks_started=False), avoid_nodes=("node1",))
     one.pods = (pod(0), pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW))
     assert one.at(HOUR, quiet(0, 1)).reason == "Unschedulable"
 
@@ -258,11 +258,11 @@ def test_another_node_has_the_same_devices_and_no_other_taints(
 def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_failures_is_not() -> None:
     def seen(*free: str) -> tuple[World, JobStatus]:
         avoided = tuple(
-            AvoidedNode(node=name, why="", until="2099-01-01T00:00:00Z", reason=reason)
+            ExcludedNode(node=name, message="", until="2099-01-01T00:00:00Z", reason=reason)
             for name, reason in (("bad", ExclusionReason.REPEATED_FAILURES), ("back", ExclusionReason.POD_LOST))
         )
         of = world(
-            job(status(State.RUNNING, avoided=avoided)),
+            job(status(State.RUNNING, excluded_nodes=avoided)),
             (pod(0), pod(1)),
             nodes={"node1": node("node1")},
             free_nodes={name: node(name) for name in free},
@@ -271,9 +271,9 @@ def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_
 
     lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
     after = leaves_node(*seen("bad", "back"), lost).status
-    assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": False, "node1": True}
+    assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
     after = leaves_node(*seen("bad"), lost).status
-    assert {one.node: one.required for one in after.avoided} == {"bad": True, "back": True, "node1": False}, (
+    assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
         "it may be back sooner than a bad one is well; one with other pods may have room meanwhile"
     )
 

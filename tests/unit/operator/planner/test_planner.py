@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import on_lineage
+from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import World
@@ -107,7 +107,7 @@ def many(situation: str, nodes: int) -> World:
             now, pods = FIRST, []
         case "released":
             now = restarting(last_committed=committed(10))
-            reports = {slot: quiet(slot, 2, held=(checkpoint(17),)) for slot in range(nodes)}
+            reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
         case "a rank dies":
             reports[1] = ended(1, -9)
         case "half are lost":
@@ -151,7 +151,7 @@ def test_attempts_that_came_to_nothing_do_not_bury_the_checkpoint() -> None:
         released = planner.plan(world(job(now), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
         assert (released.reason, released.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
         told = released.directives["pod-0-0"].lineage
-        assert on_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "the agents know that it counts"
+        assert filter_by_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "the agents know that it counts"
         lost = planner.plan(world(job(released.status), (pod(0),), {0: trains(0, number, 21)}))
         assert lost.reason is Reason.POD_DELETED
         now = lost.status
@@ -161,13 +161,13 @@ def test_a_new_job_does_not_begin_a_run_anew_whose_checkpoints_are_gone() -> Non
     """Records of attempts are all that the store has still: they are written with the first checkpoint."""
     run = {"attempts": (Attempt(attempt=3),), "owner": None}
     numbered = planner.plan(world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})).status
-    assert (numbered.attempt, numbered.released) == (4, False)
+    assert (numbered.attempt, numbered.ranks_started) == (4, False)
     plan = planner.plan(world(job(numbered), PODS, {0: quiet(0, 4, run=run_state(4, **run)), 1: quiet(1, 4)}))
     assert (plan.reason, plan.status.state) == (Reason.CHECKPOINTS_LOST, State.FAILED)
 
 
 def test_a_neighbour_that_a_new_operator_has_not_heard_may_have_a_copy() -> None:
     """The slot would else look for it in S3 alone, and give up a checkpoint that was never there."""
-    reports = {0: quiet(0, 2, held=(checkpoint(17),)), 1: quiet(1, 2)}
+    reports = {0: quiet(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiet(1, 2)}
     assert [tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
     assert tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"

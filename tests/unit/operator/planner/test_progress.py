@@ -23,7 +23,7 @@ def test_numbers_that_nobody_measures_are_left_out(number: float) -> None:
 
 def test_ranks_that_stand_still_have_no_speed() -> None:
     told = Metrics(step=17, tokens_per_second=2267.0, steps_per_second=1.0)
-    still = (RankState(rank=0, phase=Phase.STEP, step=17, unmoved_seconds=950.0),)
+    still = (RankState(rank=0, phase=Phase.STEP, step=17, stalled_seconds=950.0),)
     reports = {0: trains(0, metrics=told, ranks=still), 1: trains(1, ranks=(changed(still[0], rank=1),))}
     decided = planner.plan(world(job(status(), watchdog=False), PODS, reports))
     assert decided.reason is Reason.STALLED and decided.status.tokens_per_second is None
@@ -31,11 +31,11 @@ def test_ranks_that_stand_still_have_no_speed() -> None:
 
 @pytest.mark.parametrize("state", [State.COMPLETE, State.FAILED, State.SUSPENDED])
 def test_of_a_job_that_is_over_no_rank_is_slow(state: State) -> None:
-    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, lasts=True)
+    slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     before = planner.plan(world(job(status(slow_rank=slow)), PODS, {0: trains(0), 1: trains(1)})).status
     assert [one.status for one in before.conditions if one.type == "SlowRank"] == ["True"]
     suspended = {"suspend": state is State.SUSPENDED}
-    over = before.model_copy(update={"state": state, "finished_at": "2026-11-30T11:59:00Z"})
+    over = before.model_copy(update={"state": state, "completion_time": "2026-11-30T11:59:00Z"})
     decided = planner.plan(world(job(over, runPolicy=suspended), (), {}))
     assert decided.status.state is state and decided.status.slow_rank is None
     assert [one.status for one in decided.status.conditions if one.type == "SlowRank"] == ["False"]

@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Pause
+from ciuic_api.status.job import RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import World
@@ -19,12 +19,14 @@ def conditions(now: JobStatus) -> set[str]:
 
 
 def test_a_restart_goes_on_waiting_for_the_site() -> None:
-    pause = Pause(until="2026-11-30T12:07:00Z", why="9 of 20 jobs have failed of late", free=True)
-    waits = status(State.RESTARTING, reason="SiteFault", message="9 of 20 jobs", pause=pause)
+    pause = RestartBackoff(
+        until="2026-11-30T12:07:00Z", message="9 of 20 jobs have failed of late", exempt_from_limit=True
+    )
+    waits = status(State.RESTARTING, reason="CorrelatedFailure", message="9 of 20 jobs", backoff=pause)
     of = world(job(waits), PODS, {slot: ended(slot, 1) for slot in (0, 1)})
     plan = planner.plan(new_operator(of))
-    assert (plan.reason, plan.status.pause) == (Reason.SITE_FAULT, pause)
-    assert planner.plan(new_operator(of, 16.0)).status.pause is None, (
+    assert (plan.reason, plan.status.backoff) == (Reason.CORRELATED_FAILURE, pause)
+    assert planner.plan(new_operator(of, 16.0)).status.backoff is None, (
         "who is silent for so long is not to be waited for"
     )
 
@@ -35,8 +37,8 @@ def test_warnings_hold_until_somebody_says_otherwise() -> None:
 
     ill = told(upload=UploadState(pending=1, failing_seconds=3600.0), shortages=("has 1 MiB of memory left",))
     before = planner.plan(world(job(status(last_committed=committed(10))), PODS, ill)).status
-    assert conditions(before) >= {"CheckpointStale", "ResourcesShort"}
+    assert conditions(before) >= {"CheckpointStale", "ResourcePressure"}
     after = planner.plan(new_operator(world(job(before), PODS))).status
     assert conditions(after) == conditions(before)
     well = planner.plan(replace(world(job(after), PODS, told()), hub_started_seconds_ago=4.0)).status
-    assert not conditions(well) & {"CheckpointStale", "ResourcesShort"}
+    assert not conditions(well) & {"CheckpointStale", "ResourcePressure"}

@@ -51,8 +51,8 @@ TO_90 = restarting(
 def starts(status: JobStatus, held: tuple[CheckpointId, ...], **run: Any) -> Plan:
     """All is quiet, and both pods have `held` in their memory."""
     quiet_ones = {
-        0: quiet(0, status.attempt, held=held, run=run_state(status.attempt, **run)),
-        1: quiet(1, status.attempt, held=held),
+        0: quiet(0, status.attempt, local_checkpoints=held, run=run_state(status.attempt, **run)),
+        1: quiet(1, status.attempt, local_checkpoints=held),
     }
     of = job(status, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
     return planner.plan(world(of, PODS, quiet_ones))
@@ -84,7 +84,7 @@ def test_no_number_of_an_attempt_that_uploaded_anything_is_used_again() -> None:
 
 def test_what_was_given_up_is_not_waited_for() -> None:
     plan = starts(TO_90, (checkpoint(90),), store=StoreState.UNREACHABLE, message="timeout")
-    assert plan.status.restored == CheckpointRef(step=90, attempt=1) and plan.status.released
+    assert plan.status.restored == CheckpointRef(step=90, attempt=1) and plan.status.ranks_started
 
 
 def test_where_all_else_is_lost_it_is_better_than_nothing() -> None:
@@ -94,6 +94,6 @@ def test_where_all_else_is_lost_it_is_better_than_nothing() -> None:
 
 
 def test_a_damaged_copy_that_was_never_in_s3_is_no_lost_checkpoint() -> None:
-    damaged = Quarantined(step=17, attempt=1, why="the neighbour's copy fails its checksum")
+    damaged = Quarantined(step=17, attempt=1, message="the neighbour's copy fails its checksum")
     plan = starts(restarting(2, 1, quarantined=(damaged,)), ())
-    assert plan.reason is Reason.NO_CHECKPOINT_YET and plan.status.released
+    assert plan.reason is Reason.NO_CHECKPOINT_YET and plan.status.ranks_started

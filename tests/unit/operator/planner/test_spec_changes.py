@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Budget, RollbackWanted, SkippedSamples
+from ciuic_api.status.job import PendingRollback, RestartBudget, SkippedSamples
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
@@ -38,11 +38,11 @@ def test_other_pods_have_another_pace() -> None:
 def test_what_was_corrected_has_its_own_chances(started_at: str, reason: Reason) -> None:
     """Two failures before the job was suspended, and one after."""
     before = ledger(17, 17, fingerprint="signal 9")
-    now = status(attempt=3, started_at=f"2026-11-30T{started_at}:00Z", ledger=before)
+    now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
     killed = {0: trains(0, 3, 17), 1: ended(1, -9, 3, 17)}
     found = planner.plan(world(job(now), PODS, killed))
-    fingerprint = found.status.ledger[-1].fingerprint
-    again = now.model_copy(update={"ledger": ledger(17, 17, fingerprint=fingerprint)})
+    fingerprint = found.status.failure_history[-1].fingerprint
+    again = now.model_copy(update={"failure_history": ledger(17, 17, fingerprint=fingerprint)})
     assert planner.plan(world(job(again), PODS, killed)).reason is reason
 
 
@@ -50,23 +50,23 @@ def test_what_was_corrected_has_its_own_chances(started_at: str, reason: Reason)
 def test_so_has_a_job_that_went_back(started_at: str, reason: Reason) -> None:
     """It went back twice, and then its learning rate was lowered."""
     before = ledger(17, 17, reason="RolledBack")
-    now = status(attempt=3, started_at=f"2026-11-30T{started_at}:00Z", ledger=before)
-    asks = trains(0, 3, 17, rollback=Rollback(to_step=10, why="losses went bad"))
+    now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
+    asks = trains(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
     assert planner.plan(world(job(now), PODS, {0: asks, 1: trains(1, 3, 17)})).reason is reason
 
 
 def test_a_job_that_is_suspended_as_it_is_to_go_back_does_so_when_it_is_resumed() -> None:
     skip = Skip(first=160, end=272)
-    asks = trains(0, 1, 17, rollback=Rollback(to_step=10, why="losses went bad", skip=skip))
+    asks = trains(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
     plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: asks, 1: trains(1, 1, 17)}))
-    back = RollbackWanted(to_step=10, skip=SkippedSamples(first=160, end=272))
+    back = PendingRollback(to_step=10, skip=SkippedSamples(first=160, end=272))
     assert plan.status.state is State.SUSPENDING and plan.status.rollback == back
     resumed = planner.plan(world(job(plan.status.model_copy(update={"state": State.SUSPENDED})), ()))
     assert resumed.reason is Reason.RESUMED and resumed.status.rollback == back
 
 
 def test_a_resumed_job_has_all_its_restarts() -> None:
-    spent = status(State.SUSPENDED, budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))
+    spent = status(State.SUSPENDED, budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))
     assert planner.plan(world(job(spent), ())).status.budget is None
 
 
@@ -76,7 +76,7 @@ def test_a_resumed_job_has_all_its_restarts() -> None:
 )
 def test_a_large_last_checkpoint_has_its_time(failing_seconds: float, goes_on: bool, go: bool) -> None:
     """Hundreds of GB are on their way: the pods stay, unless S3 takes nothing."""
-    upload = UploadState(pending=1, failing_seconds=failing_seconds, goes_on=goes_on)
+    upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=goes_on)
     held = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
     plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, held))
@@ -86,12 +86,14 @@ def test_a_large_last_checkpoint_has_its_time(failing_seconds: float, goes_on: b
     assert not any(isinstance(action, DeletePod) for action in unheard.actions), "a new operator does not know yet"
 
 
-@pytest.mark.parametrize(("highest_step", "reason"), [(0, Reason.STARTUP_DEADLINE), (90, Reason.UNSCHEDULABLE)])
+@pytest.mark.parametrize(
+    ("highest_step", "reason"), [(0, Reason.STARTUP_DEADLINE_EXCEEDED), (90, Reason.UNSCHEDULABLE)]
+)
 def test_a_resumed_job_may_wait_for_its_place(highest_step: int, reason: Reason) -> None:
     waits: dict[str, Any] = {"node": None, "phase": "Pending", "unschedulable": "0/9 nodes are available"}
     pods = tuple(replace(pod, **waits) for pod in PODS)
     resumed = JobStatus(
-        state=State.PENDING, reason="Resumed", attempt=7, highest_step=highest_step, started_at="2026-11-30T11:00:00Z"
+        state=State.PENDING, reason="Resumed", attempt=7, highest_step=highest_step, start_time="2026-11-30T11:00:00Z"
     )
     of = job(resumed, runPolicy={"startupDeadlineSeconds": 60})
     assert planner.plan(world(of, pods, {})).reason is reason

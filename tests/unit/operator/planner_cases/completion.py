@@ -73,19 +73,19 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "a complete job is left alone",
-        world(job(status(State.COMPLETE, reason="Completed", finished_at="2026-11-30T11:59:50Z")), PODS, {}),
+        world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:50Z")), PODS, {}),
         Reason.COMPLETED,
         no_action,
     ),
     Row(
         "a complete job's lingering pods go",
-        world(job(status(State.COMPLETE, reason="Completed", finished_at="2026-11-30T11:59:00Z")), PODS, {}),
+        world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:00Z")), PODS, {}),
         Reason.COMPLETED,
         deletes("tiny-0-0", "tiny-1-1"),
     ),
     Row(
         "a failed job is not restarted",
-        world(job(status(State.FAILED, reason="CrashLoop", finished_at="2026-11-30T11:59:50Z")), (), {}),
+        world(job(status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:50Z")), (), {}),
         Reason.CRASH_LOOP,
         no_action,
     ),
@@ -93,7 +93,7 @@ ROWS: tuple[Row, ...] = (
         "its time to live is over",
         world(
             job(
-                status(State.COMPLETE, reason="Completed", finished_at="2026-11-30T11:59:00Z"),
+                status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:00Z"),
                 runPolicy={"ttlSecondsAfterFinished": 30},
             ),
             (),
@@ -111,7 +111,7 @@ ROWS: tuple[Row, ...] = (
     Row(
         "too long in all",
         world(job(status(), runPolicy={"activeDeadlineSeconds": 60}), PODS, {0: trains(0), 1: trains(1)}),
-        Reason.ACTIVE_DEADLINE,
+        Reason.DEADLINE_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
     Row(
@@ -124,7 +124,7 @@ ROWS: tuple[Row, ...] = (
             PODS,
             {},
         ),
-        Reason.STARTUP_DEADLINE,
+        Reason.STARTUP_DEADLINE_EXCEEDED,
         says("fits nowhere"),
     ),
     # suspend
@@ -265,8 +265,8 @@ ROWS: tuple[Row, ...] = (
     # impossible
     Row(
         "a contradiction of label and block",
-        world(job(problems=((Reason.WATCHDOG_CONTRADICTION, "both"),))),
-        Reason.WATCHDOG_CONTRADICTION,
+        world(job(problems=((Reason.INVALID_SPEC, "both"),))),
+        Reason.INVALID_SPEC,
         no_action,
     ),
     Row(
@@ -289,7 +289,7 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "labels edited while it trains",
-        world(job(status(), problems=((Reason.WATCHDOG_CONTRADICTION, "both"),)), PODS, {0: trains(0), 1: trains(1)}),
+        world(job(status(), problems=((Reason.INVALID_SPEC, "both"),)), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
         no_action,
     ),

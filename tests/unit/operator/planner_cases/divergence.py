@@ -1,7 +1,7 @@
 """A model whose numbers went wrong: back to before that, or the end. Rows of test_planner."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import LedgerEntry, RollbackWanted, SkippedSamples
+from ciuic_api.status.job import FailureRecord, PendingRollback, SkippedSamples
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Report, Rollback
 from ciuic_operator.core.model import Plan, World
@@ -28,9 +28,9 @@ from tests.unit.operator.planner_cases.fixtures import Check, Row, attempt, ever
 
 SKIP = Skip(first=160, end=272, rate_factor=0.5)
 SKIPPED = SkippedSamples(first=160, end=272, rate_factor=0.5)
-BACK = Rollback(why="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
-NO_USE = Rollback(why="more than 1024 samples are bad")
-WANTED = RollbackWanted(to_step=13, skip=SKIPPED)
+BACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
+NO_USE = Rollback(message="more than 1024 samples are bad")
+WANTED = PendingRollback(to_step=13, skip=SKIPPED)
 FAILED = AgentFailure(reason="RankExited", message="", rank=1, fingerprint="bad", at_seconds_ago=0.1)
 
 
@@ -39,9 +39,9 @@ def diverged(asked: Rollback) -> dict[int, Report]:
     return {0: trains(0), 1: ended(1, 1, rollback=asked, failure=FAILED)}
 
 
-def went_back(*steps: int) -> tuple[LedgerEntry, ...]:
+def went_back(*steps: int) -> tuple[FailureRecord, ...]:
     entry = {"at": "2026-11-30T11:58:00Z", "reason": "RolledBack", "fingerprint": "RolledBack", "counted": True}
-    return tuple(LedgerEntry.model_validate(entry | {"step": step}) for step in steps)
+    return tuple(FailureRecord.model_validate(entry | {"step": step}) for step in steps)
 
 
 def asks(plan: Plan) -> bool:
@@ -63,7 +63,10 @@ def skips(*expected: SkippedSamples) -> Check:
 def after_it(*held: int, now: JobStatus | None = None, **run: object) -> World:
     """Attempt 2 is to be released, with these steps of attempt 1 in memory."""
     copies = tuple(checkpoint(step) for step in held)
-    reports = {0: quiet(0, 2, held=copies, run=run_state(2, **run)), 1: quiet(1, 2, held=copies)}
+    reports = {
+        0: quiet(0, 2, local_checkpoints=copies, run=run_state(2, **run)),
+        1: quiet(1, 2, local_checkpoints=copies),
+    }
     return world(job(now or restarting(rollback=WANTED)), PODS, reports)
 
 
@@ -110,13 +113,13 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "a third time without getting on is the end",
-        world(job(status(ledger=went_back(15, 16), highest_step=17)), PODS, diverged(BACK)),
+        world(job(status(failure_history=went_back(15, 16), highest_step=17)), PODS, diverged(BACK)),
         Reason.DIVERGED,
         every(attempt(1, True, State.FAILED), says("bad in a row", "2 times", "learningRate.peak")),
     ),
     Row(
         "a third time after a long way is not",
-        world(job(status(ledger=went_back(15, 3000), highest_step=3002)), PODS, diverged(BACK)),
+        world(job(status(failure_history=went_back(15, 3000), highest_step=3002)), PODS, diverged(BACK)),
         Reason.ROLLED_BACK,
         asks,
     ),
@@ -166,7 +169,7 @@ ROWS: tuple[Row, ...] = (
         world(
             job(
                 CAME_TO_NOTHING.model_copy(
-                    update={"rollback": RollbackWanted(to_step=11, skip=SKIPPED.model_copy(update={"end": 300}))}
+                    update={"rollback": PendingRollback(to_step=11, skip=SKIPPED.model_copy(update={"end": 300}))}
                 )
             ),
             PODS,

@@ -7,8 +7,8 @@ from typing import Any
 from msgspec.structs import replace as changed
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Failure, LedgerEntry, Quarantined, RestartCounts
-from ciuic_api.wire.messages import FailureKind, LogSeen, NeighbourSeen, Report, Tier
+from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCounts
+from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
 from ciuic_operator.diagnosis.log_rules import followed
@@ -53,17 +53,17 @@ class Row:
 
 
 def unmoved(slot: int) -> RankState:
-    return RankState(rank=slot, phase=Phase.STEP, step=17, unmoved_seconds=700.0)
+    return RankState(rank=slot, phase=Phase.STEP, step=17, stalled_seconds=700.0)
 
 
 def never_out(slot: int, seconds: float = 700.0) -> Report:
     """Of a rank that has made its last step and does not end."""
-    return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, unmoved_seconds=seconds),))
+    return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, stalled_seconds=seconds),))
 
 
 def stopped(slot: int, seconds_ago: float) -> Report:
     """Of a rank that ended because it was asked to."""
-    rank = RankState(rank=slot, phase=Phase.EXIT, step=17, exit_code=75, unmoved_seconds=seconds_ago)
+    rank = RankState(rank=slot, phase=Phase.EXIT, step=17, exit_code=75, stalled_seconds=seconds_ago)
     return report(slot, 1, AgentState.EXITED, ranks=(rank,))
 
 
@@ -82,8 +82,8 @@ def drained(of: World, slot: int) -> World:
 def nobody_hears(of: World, slot: int) -> World:
     """Neither the operator nor the slot beside it, for a minute."""
     uid = of.current[1 - slot].uid
-    missed = NeighbourSeen(incarnation=of.current[slot].incarnation, silent_seconds=60.0)
-    beside = replace(of.agents[uid], report=changed(of.agents[uid].report, neighbours=(missed,)))
+    missed = PeerHealth(incarnation=of.current[slot].incarnation, unreachable_seconds=60.0)
+    beside = replace(of.agents[uid], report=changed(of.agents[uid].report, peers=(missed,)))
     return replace(silent(of, slot, 60.0), agents={**silent(of, slot, 60.0).agents, uid: beside})
 
 
@@ -104,14 +104,14 @@ JUST_NOW: Any = {"watched_seconds": 9.0, "seen_seconds_ago": 0.1, "first_seconds
 LONG_AGO: Any = {"watched_seconds": 99.0, "seen_seconds_ago": 25.0, "first_seconds_ago": 25.0}
 HOUR_AGO: Any = {"watched_seconds": 4000.0, "seen_seconds_ago": 3600.0, "first_seconds_ago": 3600.0}
 BEATS = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
-COLLECTED: Any = {"evidence_since": "2026-11-30T11:59:45Z", "evidence_number": 1}
+COLLECTED: Any = {"diagnostics_request_time": "2026-11-30T11:59:45Z", "evidence_number": 1}
 """Stacks were asked for, and are there or are not waited for any longer."""
-WAITED_FOR = LogSeen(name="beats", watched_seconds=61.0)
+WAITED_FOR = LogObservation(name="beats", watched_seconds=61.0)
 
 
 def printed(
     rule: dict[str, Any] | None,
-    lines: dict[int, LogSeen],
+    lines: dict[int, LogObservation],
     mode: str = "Restart",
     unmoved_seconds: float = 1.0,
     silent_seconds: tuple[float, float] = (0.0, 0.0),
@@ -129,7 +129,7 @@ def printed(
         slot: trains(
             slot,
             log=(lines[slot],) if slot in lines else (),
-            ranks=(RankState(rank=slot, step=17, unmoved_seconds=unmoved_seconds, silent_seconds=silent),),
+            ranks=(RankState(rank=slot, step=17, stalled_seconds=unmoved_seconds, no_output_seconds=silent),),
         )
         for slot, silent in enumerate(silent_seconds)
     }
@@ -139,7 +139,7 @@ def printed(
 
 
 def no_restart_but_told(plan: Plan) -> bool:
-    told = [condition for condition in plan.status.conditions if condition.type == "LogRule"]
+    told = [condition for condition in plan.status.conditions if condition.type == "LogRuleTriggered"]
     return no_action(plan) and [(one.status, "boom" in one.message) for one in told] == [("True", True)]
 
 
@@ -152,7 +152,7 @@ def deletes(*names: str) -> Check:
 
 
 def attempt(number: int, released: bool, state: State) -> Check:
-    return lambda plan: (plan.status.attempt, plan.status.released, plan.status.state) == (number, released, state)
+    return lambda plan: (plan.status.attempt, plan.status.ranks_started, plan.status.state) == (number, released, state)
 
 
 def says(*words: str) -> Check:
@@ -166,7 +166,7 @@ def runs(*slots: int) -> Check:
 def restores(step: int, of: int, *tiers: str) -> Check:
     def check(plan: Plan) -> bool:
         told = sorted(plan.directives.values(), key=lambda d: d.slot)
-        if plan.status.restored != CheckpointRef(step=step, attempt=of) or not plan.status.released:
+        if plan.status.restored != CheckpointRef(step=step, attempt=of) or not plan.status.ranks_started:
             return False
         return [d.restore.tier if d.restore else "none" for d in told] == list(tiers)
 
@@ -174,7 +174,7 @@ def restores(step: int, of: int, *tiers: str) -> Check:
 
 
 def from_zero(plan: Plan) -> bool:
-    return plan.status.released and plan.status.restored is None
+    return plan.status.ranks_started and plan.status.restored is None
 
 
 def every(*checks: Check) -> Check:
@@ -198,7 +198,7 @@ def unfit(now: JobStatus, *slots: int, free: bool = True, new: bool = False, **f
 
 
 def avoids(*nodes: str) -> Check:
-    return lambda plan: tuple(one.node for one in plan.status.avoided) == nodes
+    return lambda plan: tuple(one.node for one in plan.status.excluded_nodes) == nodes
 
 
 def in_two(**fields: object) -> dict[int, Report]:
@@ -208,13 +208,13 @@ def in_two(**fields: object) -> dict[int, Report]:
 def kept(**fields: object) -> dict[int, Report]:
     """The pod of slot 1 is new, and slot 0 has a copy of what its ranks had."""
     copies = (checkpoint(17), checkpoint(16))
-    return {0: quiet(0, 2, held=copies, kept=copies, **fields), 1: quiet(1, 2)}
+    return {0: quiet(0, 2, local_checkpoints=copies, replica_checkpoints=copies, **fields), 1: quiet(1, 2)}
 
 
 HELD_10 = run_state(2, manifests=(checkpoint(10),))
-BAD_17 = Quarantined(step=17, attempt=1, why="fails its checksum")
+BAD_17 = Quarantined(step=17, attempt=1, message="fails its checksum")
 FIRST = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
-NUMBERED = status(State.PENDING, 1, released=False, reason="WaitingForAgents")
+NUMBERED = status(State.PENDING, 1, ranks_started=False, reason="WaitingForAgents")
 HEALTHY = world(job(status()), PODS, {0: trains(0), 1: trains(1)})
 KILLED = ended(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
@@ -243,11 +243,11 @@ ONE_DEAD = {0: trains(0), 1: KILLED}
 _AT = "2026-11-30T11:59:58Z"
 ASKED_TO_END: dict[str, Any] = {
     "ledger": (
-        LedgerEntry(
+        FailureRecord(
             at=_AT,
             reason="PodDeleted",
             fingerprint="PodDeleted/Running",
-            counted=False,
+            counts_toward_limit=False,
             step=17,
             slot=1,
             incarnation=1,
@@ -276,14 +276,16 @@ def full_disk(used: str) -> Pod:
     return pod(1, phase="Failed", status_reason="Evicted", status_message=message)
 
 
-def ledger(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[LedgerEntry, ...]:
+def ledger(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[FailureRecord, ...]:
     return tuple(
-        LedgerEntry(at="2026-11-30T11:58:00Z", reason=reason, fingerprint=fingerprint, counted=True, step=s)
+        FailureRecord(
+            at="2026-11-30T11:58:00Z", reason=reason, fingerprint=fingerprint, counts_toward_limit=True, step=s
+        )
         for s in steps
     )
 
 
-RAN_BEFORE = restarting(ledger=ledger(17), last_committed=committed(10))
+RAN_BEFORE = restarting(failure_history=ledger(17), last_committed=committed(10))
 FROM_100 = status(
     attempt=2,
     last_committed=committed(100),
@@ -297,5 +299,5 @@ FROM_90 = status(
     lineage=(LineageLink(attempt=1), LineageLink(attempt=3, parent=1, restored=CheckpointRef(step=90, attempt=1))),
 )
 MANIFESTS = (checkpoint(100), checkpoint(90))
-DAMAGED = RestoreFailure(checkpoint=checkpoint(100), why="fails its checksum")
+DAMAGED = RestoreFailure(checkpoint=checkpoint(100), message="fails its checksum")
 MEMORY_20 = committed(20).model_copy(update={"tier": Tier.MEMORY})

@@ -1,7 +1,7 @@
 """The next attempt: from which checkpoint, and when. Rows of test_planner."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import AvoidedNode, ExclusionReason
+from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire.messages import RANKS_REMAIN
 from ciuic_operator.core.model import DeletePod, EmitEvent
 from tests.support.builders import (
@@ -55,8 +55,9 @@ def failed_checks(until: str) -> JobStatus:
     """A node is given up for a day."""
     return RAN_BEFORE.model_copy(
         update={
-            "avoided": tuple(
-                AvoidedNode(node=node, reason=ExclusionReason.PREFLIGHT_FAILED, why="", until=until) for node in "ab"
+            "excluded_nodes": tuple(
+                ExcludedNode(node=node, reason=ExclusionReason.PREFLIGHT_FAILED, message="", until=until)
+                for node in "ab"
             )
         }
     )
@@ -80,7 +81,12 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "its memory is saved first",
-        drained(world(job(restarting()), PODS, {slot: quiet(slot, 2, held=(checkpoint(17),)) for slot in (0, 1)}), 1),
+        drained(
+            world(
+                job(restarting()), PODS, {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in (0, 1)}
+            ),
+            1,
+        ),
         Reason.SAVING_CHECKPOINT,
         every(no_action, lambda p: p.directives["pod-1-1"].save == checkpoint(17)),
     ),
@@ -119,7 +125,7 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "a link may come back",
-        unfit(restarting(ledger=ledger(17), state_since="2026-11-30T11:59:30Z"), 1),
+        unfit(restarting(failure_history=ledger(17), state_since="2026-11-30T11:59:30Z"), 1),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("a link may come back")),
     ),
@@ -131,7 +137,7 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "S3 has none at all",
-        unfit(restarting(ledger=ledger(17), state_since="2026-11-29T00:00:00Z"), 1, held=(checkpoint(16),)),
+        unfit(restarting(failure_history=ledger(17), state_since="2026-11-29T00:00:00Z"), 1, held=(checkpoint(16),)),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("a newer checkpoint than S3")),
     ),
@@ -171,8 +177,8 @@ ROWS: tuple[Row, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(0, 2, held=(checkpoint(16), checkpoint(12))),
-                1: quiet(1, 2, held=(checkpoint(16), checkpoint(12))),
+                0: quiet(0, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
+                1: quiet(1, 2, local_checkpoints=(checkpoint(16), checkpoint(12))),
             },
         ),
         Reason.RESTORING,
@@ -184,7 +190,12 @@ ROWS: tuple[Row, ...] = (
             job(restarting()),
             PODS,
             {
-                0: quiet(0, 2, held=(checkpoint(16), checkpoint(18)), run=run_state(2, manifests=(checkpoint(16),))),
+                0: quiet(
+                    0,
+                    2,
+                    local_checkpoints=(checkpoint(16), checkpoint(18)),
+                    run=run_state(2, manifests=(checkpoint(16),)),
+                ),
                 1: quiet(1, 2),
             },
         ),
@@ -206,8 +217,8 @@ ROWS: tuple[Row, ...] = (
             ),
             PODS,
             {
-                0: quiet(0, 4, held=(checkpoint(16, 2), checkpoint(15, 2))),
-                1: quiet(1, 4, held=(checkpoint(16, 3), checkpoint(15, 2))),
+                0: quiet(0, 4, local_checkpoints=(checkpoint(16, 2), checkpoint(15, 2))),
+                1: quiet(1, 4, local_checkpoints=(checkpoint(16, 3), checkpoint(15, 2))),
             },
         ),
         Reason.RESTORING,
@@ -251,7 +262,7 @@ ROWS: tuple[Row, ...] = (
         world(
             job(restarting(last_committed=committed(10), quarantined=(BAD_17,))),
             PODS,
-            {slot: quiet(slot, 2, held=(checkpoint(17), checkpoint(16)), run=HELD_10) for slot in (0, 1)},
+            {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17), checkpoint(16)), run=HELD_10) for slot in (0, 1)},
         ),
         Reason.RESTORING,
         restores(16, 1, "memory", "memory"),
@@ -320,8 +331,13 @@ ROWS: tuple[Row, ...] = (
             job(restarting(last_committed=committed(8))),
             PODS,
             {
-                0: quiet(0, 2, held=(checkpoint(12),), run=run_state(2, store=StoreState.UNREACHABLE, owner=None)),
-                1: quiet(1, 2, held=(checkpoint(12),)),
+                0: quiet(
+                    0,
+                    2,
+                    local_checkpoints=(checkpoint(12),),
+                    run=run_state(2, store=StoreState.UNREACHABLE, owner=None),
+                ),
+                1: quiet(1, 2, local_checkpoints=(checkpoint(12),)),
             },
         ),
         Reason.RESTORING,
@@ -333,8 +349,13 @@ ROWS: tuple[Row, ...] = (
             job(restarting(last_committed=committed(16))),
             PODS,
             {
-                0: quiet(0, 2, held=(checkpoint(12),), run=run_state(2, store=StoreState.UNREACHABLE, owner=None)),
-                1: quiet(1, 2, held=(checkpoint(12),)),
+                0: quiet(
+                    0,
+                    2,
+                    local_checkpoints=(checkpoint(12),),
+                    run=run_state(2, store=StoreState.UNREACHABLE, owner=None),
+                ),
+                1: quiet(1, 2, local_checkpoints=(checkpoint(12),)),
             },
         ),
         Reason.WAITING_FOR_STORE,

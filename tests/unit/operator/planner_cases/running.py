@@ -1,7 +1,7 @@
 """Ranks that train, that fail, and that stand still (all of it: test_hanging). Rows of test_planner."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Budget
+from ciuic_api.status.job import RestartBudget
 from ciuic_operator.core import goodput as accounts
 from ciuic_operator.core.model import Node
 from tests.support.builders import (
@@ -63,7 +63,9 @@ ROWS: tuple[Row, ...] = (
         "ranks that stand still are asked where",
         world(job(status()), PODS, {slot: trains(slot, ranks=(unmoved(slot),)) for slot in (0, 1)}),
         Reason.STALLED,
-        every(attempt(1, True, State.RUNNING), lambda p: {d.evidence for d in p.directives.values()} == {1}),
+        every(
+            attempt(1, True, State.RUNNING), lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1}
+        ),
     ),
     # running
     Row(
@@ -76,7 +78,7 @@ ROWS: tuple[Row, ...] = (
         "ranks that have run for ten minutes may have got somewhere",
         world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
-        lambda p: p.status.proven,
+        lambda p: p.status.min_uptime_reached,
     ),
     Row(
         "ranks are still loading",
@@ -210,7 +212,7 @@ ROWS: tuple[Row, ...] = (
     Row(
         "and once more, and once more",
         world(
-            job(status(ledger=ledger(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed"))),
+            job(status(failure_history=ledger(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed"))),
             (pod(0), OVER_ITS_LIMIT),
             {0: trains(0)},
         ),
@@ -368,7 +370,7 @@ ROWS: tuple[Row, ...] = (
         "what failed first is told by when it was heard, too",
         heard_ago(world(job(status()), PODS, {0: LATER, 1: KILLED}), 1, 0.9),
         Reason.RANK_KILLED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.ledger[-1].rank == 1),
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].rank == 1),
     ),
     Row(
         "ranks that end well too early are not done",
@@ -384,7 +386,7 @@ ROWS: tuple[Row, ...] = (
             {
                 0: trains(0),
                 1: report(
-                    1, 1, AgentState.QUIESCED, restore_failed=RestoreFailure(checkpoint=checkpoint(16), why="crc")
+                    1, 1, AgentState.QUIESCED, restore_failed=RestoreFailure(checkpoint=checkpoint(16), message="crc")
                 ),
             },
         ),
@@ -417,27 +419,29 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "the third equal failure without progress",
-        world(job(status(ledger=ledger(17, 17), highest_step=17)), PODS, ONE_DEAD),
+        world(job(status(failure_history=ledger(17, 17), highest_step=17)), PODS, ONE_DEAD),
         Reason.CRASH_LOOP,
         every(attempt(1, True, State.FAILED), no_action),
     ),
     Row(
         "equal failures with progress go on",
-        world(job(status(ledger=ledger(3, 9), highest_step=9)), PODS, ONE_DEAD),
+        world(job(status(failure_history=ledger(3, 9), highest_step=9)), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "also where a checkpoint from long before was restored in between",
         world(
-            job(status(ledger=ledger(130, 150), highest_step=199, account=accounts.opened(NOW, 170))), PODS, ONE_DEAD
+            job(status(failure_history=ledger(130, 150), highest_step=199, goodput=accounts.opened(NOW, 170))),
+            PODS,
+            ONE_DEAD,
         ),
         Reason.RANK_KILLED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.ledger[-1].step == 170),
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].step == 170),
     ),
     Row(
         "a script that fails alike three times in an hour",
-        world(job(status(ledger=ledger(17, 17), highest_step=17), command=["python", "x.py"]), PODS, ONE_DEAD),
+        world(job(status(failure_history=ledger(17, 17), highest_step=17), command=["python", "x.py"]), PODS, ONE_DEAD),
         Reason.CRASH_LOOP,
         lambda p: p.message.startswith("3 times in 3600 s: rank 1"),
     ),
@@ -446,7 +450,7 @@ ROWS: tuple[Row, ...] = (
         world(
             job(
                 status(
-                    ledger=tuple(e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in ledger(17, 17)),
+                    failure_history=tuple(e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in ledger(17, 17)),
                     highest_step=17,
                 ),
                 command=["python", "x.py"],
@@ -459,19 +463,19 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "what costs nothing is not refused for what was spent",
-        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
+        world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "the budget is spent",
-        world(job(status(budget=Budget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
-        Reason.RESTART_BUDGET_SPENT,
+        world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
+        Reason.RESTART_LIMIT_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
     Row(
         "the budget's window is over",
-        world(job(status(budget=Budget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
+        world(job(status(budget=RestartBudget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         lambda p: p.status.budget is not None and p.status.budget.used == 1,
     ),
@@ -483,7 +487,7 @@ ROWS: tuple[Row, ...] = (
             {0: trains(0), 1: trains(1)},
             nodes={"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
         ),
-        Reason.LEAVING,
+        Reason.DRAINING,
         every(deletes("tiny-1-1"), attempt(1, True, State.RUNNING), says("node node1 is about to go (taint karpenter")),
     ),
 )

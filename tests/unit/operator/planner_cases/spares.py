@@ -80,13 +80,13 @@ ROWS: tuple[Row, ...] = (
     Row(
         "a spare takes the lost slot at once",
         lost(spare(3), n3=waits()),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         every(gives(n3=1), creates(), says("spare pod tiny-spare-3 takes slot 1"), lambda p: p.urgent),
     ),
     Row(
         "under a number of its own: what the slot had before is older",
         lost(spare(3), n3=waits()),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         lambda p: (
             p.status.next_incarnation == 6 and [a.incarnation for a in p.actions if isinstance(a, GiveSlot)] == [5]
         ),
@@ -94,19 +94,19 @@ ROWS: tuple[Row, ...] = (
     Row(
         "the readiest of them",
         lost(spare(2, phase="Pending", node=None), spare(3), spare(4), n4=waits()),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         gives(n4=1),
     ),
     Row(
         "one that has no node yet is as good as a new pod",
         lost(spare(2, phase="Pending", node=None, unschedulable="0/3")),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         gives(n2=1),
     ),
     Row(
         "one that got the node which the slot's pod waits for",
         replace(lost(), pods=(pod(0), pod(1, 2, phase="Pending", node=None), spare(3))),
-        Reason.SPARE_TAKES_OVER,
+        Reason.SPARE_PROMOTED,
         gives(n3=1),
     ),
     Row(
@@ -191,7 +191,7 @@ ROWS: tuple[Row, ...] = (
     Row(
         "they end with the job",
         told(trained(1, spare(3)), n3=waits()).with_status(
-            status(State.COMPLETE, finished_at="2026-11-30T12:00:00Z", reason="Completed")
+            status(State.COMPLETE, completion_time="2026-11-30T12:00:00Z", reason="Completed")
         ),
         Reason.COMPLETED,
         lambda p: p.directives["pod--1-3"].finish and not any(isinstance(a, DeletePod) for a in p.actions),

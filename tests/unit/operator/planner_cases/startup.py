@@ -158,7 +158,7 @@ ROWS: tuple[Row, ...] = (
     Row(
         "what its records do not tell of counts, too",
         world(
-            job(status(State.PENDING, 4, released=False, parent=3, reason="WaitingForAgents")),
+            job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
             PODS,
             {0: quiet(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 4)},
         ),
@@ -167,9 +167,9 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "a spec that can not run keeps no deadline running",
-        world(job(problems=((Reason.WATCHDOG_CONTRADICTION, "both"),), runPolicy={"startupDeadlineSeconds": 60})),
-        Reason.WATCHDOG_CONTRADICTION,
-        lambda p: p.status.started_at is None,
+        world(job(problems=((Reason.INVALID_SPEC, "both"),), runPolicy={"startupDeadlineSeconds": 60})),
+        Reason.INVALID_SPEC,
+        lambda p: p.status.start_time is None,
     ),
     Row(
         "higher than any number the run has seen",
@@ -236,7 +236,7 @@ ROWS: tuple[Row, ...] = (
                 1: quiet(1, 0),
             },
         ),
-        Reason.CHOOSING_RESTORE,
+        Reason.SELECTING_CHECKPOINT,
         lambda p: p.status.attempt == 0,
     ),
     Row(
@@ -246,7 +246,7 @@ ROWS: tuple[Row, ...] = (
             PODS,
             {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))), 1: quiet(1, 0)},
         ),
-        Reason.RUN_OWNED_ELSEWHERE,
+        Reason.RUN_OWNED_BY_OTHER_CLUSTER,
         says("ciuic.io/take-over-run: far"),
     ),
     Row(
@@ -279,12 +279,16 @@ ROWS: tuple[Row, ...] = (
             PODS,
             {
                 0: quiet(
-                    0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),), contract="other")
+                    0,
+                    0,
+                    run=run_state(
+                        0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),), compatibility_key="other"
+                    ),
                 ),
                 1: quiet(1, 0),
             },
         ),
-        Reason.CONTRACT_DIFFERS,
+        Reason.CHECKPOINT_INCOMPATIBLE,
         lambda p: p.status.state is State.FAILED and '"other" is malformed' in p.message,
     ),
     Row(
@@ -315,13 +319,13 @@ ROWS: tuple[Row, ...] = (
     Row(
         "not released before the run is ours",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiet(1, 1)}),
-        Reason.CHOOSING_RESTORE,
+        Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
     Row(
         "not released on an old look at the run",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiet(1, 1)}),
-        Reason.CHOOSING_RESTORE,
+        Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
     Row(
@@ -366,7 +370,7 @@ ROWS: tuple[Row, ...] = (
                 checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "9Mi"}},
             ),
             PODS,
-            {0: quiet(0, 2, held=(checkpoint(20),)), 1: quiet(1, 2, held=(checkpoint(20),))},
+            {0: quiet(0, 2, local_checkpoints=(checkpoint(20),)), 1: quiet(1, 2, local_checkpoints=(checkpoint(20),))},
         ),
         Reason.RESTORING,
         restores(20, 1, "memory", "memory"),
@@ -378,7 +382,7 @@ ROWS: tuple[Row, ...] = (
                 status(
                     State.FAILED,
                     reason="CrashLoop",
-                    finished_at="2026-11-30T11:59:00Z",
+                    completion_time="2026-11-30T11:59:00Z",
                     last_committed=committed(16),
                     last_checkpoint=MEMORY_20,
                 )
@@ -392,7 +396,10 @@ ROWS: tuple[Row, ...] = (
         world(
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
-            {0: quiet(0, 2, held=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))), 1: quiet(1, 2)},
+            {
+                0: quiet(0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
+                1: quiet(1, 2),
+            },
         ),
         Reason.RESTORING,
         lambda p: p.status.last_checkpoint == committed(16),
@@ -403,8 +410,8 @@ ROWS: tuple[Row, ...] = (
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
             {
-                0: quiet(0, 2, held=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
-                1: quiet(1, 2, held=(checkpoint(20),)),
+                0: quiet(0, 2, local_checkpoints=(checkpoint(20),), run=run_state(2, manifests=(checkpoint(16),))),
+                1: quiet(1, 2, local_checkpoints=(checkpoint(20),)),
             },
         ),
         Reason.RESTORING,

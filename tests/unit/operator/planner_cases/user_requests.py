@@ -1,7 +1,7 @@
 """What people and their rules ask for: another installation, log rules, restarts, nodes to be avoided. Rows of test_planner."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.messages import LogSeen
+from ciuic_api.wire.messages import LogObservation
 from ciuic_operator.core.model import World
 from tests.support.builders import PODS, State, job, pod, quiet, replace, restarting, status, trains, world
 from tests.unit.operator.planner_cases.fixtures import (
@@ -55,23 +55,27 @@ ROWS: tuple[Row, ...] = (
     # what ranks print
     Row(
         "a line that a rule is about",
-        printed({"name": "boom", "pattern": "boom"}, {1: LogSeen(name="boom", rank=1, line="boom!", **JUST_NOW)}),
-        Reason.LOG_RULE,
+        printed(
+            {"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)}
+        ),
+        Reason.LOG_RULE_TRIGGERED,
         every(
             attempt(2, False, State.RESTARTING),
             says("rank 1 (slot 1, pod tiny-1-1, node node1) printed what log rule boom looks for: boom!"),
-            lambda p: p.status.restarts.software == 1 and p.status.ledger[-1].fingerprint == "LogRule/boom",
+            lambda p: p.status.restarts.software == 1 and p.status.failure_history[-1].fingerprint == "LogRule/boom",
         ),
     ),
     Row(
         "a line, by an agent of the version before",
-        printed({"name": "boom", "pattern": "boom"}, {1: LogSeen(name="boom", rank=1, **JUST_NOW)}, old=True),
-        Reason.LOG_RULE,
+        printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)}, old=True),
+        Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "a line that the rule was about before it was changed",
-        in_old_words(printed({"name": "boom", "pattern": "boom"}, {1: LogSeen(name="boom", rank=1, **JUST_NOW)})),
+        in_old_words(
+            printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)})
+        ),
         Reason.TRAINING,
         no_action,
     ),
@@ -79,19 +83,19 @@ ROWS: tuple[Row, ...] = (
         "one after which a restart helps nobody",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
-            {0: LogSeen(name="boom", line="boom!", **JUST_NOW)},
+            {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         every(attempt(1, True, State.FAILED), says("the action of the rule is Fail")),
     ),
     Row(
         "also where the rank ended right after it",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
-            {1: LogSeen(name="boom", rank=1, line="boom!", **JUST_NOW)},
+            {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
             exit_code=1,
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         attempt(1, True, State.FAILED),
     ),
     Row(
@@ -99,7 +103,7 @@ ROWS: tuple[Row, ...] = (
         replace(
             printed(
                 {"name": "boom", "pattern": "boom", "action": "Fail"},
-                {0: LogSeen(name="boom", rank=0, line="boom!", **JUST_NOW)},
+                {0: LogObservation(name="boom", rank=0, line="boom!", **JUST_NOW)},
             ),
             pods=PODS[:1],
         ),
@@ -110,7 +114,7 @@ ROWS: tuple[Row, ...] = (
         "but not where it ended well",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
-            {1: LogSeen(name="boom", rank=1, line="boom!", **JUST_NOW)},
+            {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
             exit_code=0,
         ),
         Reason.TRAINING,
@@ -119,7 +123,8 @@ ROWS: tuple[Row, ...] = (
     Row(
         "one that is only told",
         printed(
-            {"name": "boom", "pattern": "boom", "action": "Notify"}, {0: LogSeen(name="boom", line="boom!", **JUST_NOW)}
+            {"name": "boom", "pattern": "boom", "action": "Notify"},
+            {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
         ),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_restart_but_told),
@@ -133,29 +138,34 @@ ROWS: tuple[Row, ...] = (
     Row(
         "in mode Notify nothing is restarted for a line",
         printed(
-            {"name": "boom", "pattern": "boom"}, {0: LogSeen(name="boom", line="boom!", **JUST_NOW)}, mode="Notify"
+            {"name": "boom", "pattern": "boom"},
+            {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
+            mode="Notify",
         ),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_restart_but_told),
     ),
     Row(
         "a shipped rule is not followed while the rank moves on",
-        printed(None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **LONG_AGO)}),
+        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
     Row(
         "and is when it stands still: stacks first",
-        printed(None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, unmoved_seconds=25.0),
+        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, unmoved_seconds=25.0),
         Reason.STALLED,
         every(attempt(1, True, State.RUNNING), says("CUDA error", "stacks are being collected")),
     ),
     Row(
         "and then a restart",
         printed(
-            None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, unmoved_seconds=25.0, **COLLECTED
+            None,
+            {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
+            unmoved_seconds=25.0,
+            **COLLECTED,
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
@@ -163,7 +173,7 @@ ROWS: tuple[Row, ...] = (
         printed(
             None,
             {
-                0: LogSeen(
+                0: LogObservation(
                     name="cuda-fatal",
                     line="CUDA error",
                     watched_seconds=99.0,
@@ -174,12 +184,12 @@ ROWS: tuple[Row, ...] = (
             silent_seconds=(20.0, 20.0),
             **COLLECTED,
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "but not when it went on after the line, and waits for something since",
-        printed(None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, unmoved_seconds=25.0),
+        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, unmoved_seconds=25.0),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
@@ -187,22 +197,26 @@ ROWS: tuple[Row, ...] = (
         "and when it only prints, and printed nothing more",
         printed(
             None,
-            {0: LogSeen(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
+            {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
             silent_seconds=(24.0, 21.0),
             **COLLECTED,
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "but not while another rank prints for all",
-        printed(None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, silent_seconds=(24.0, 5.0)),
+        printed(
+            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, silent_seconds=(24.0, 5.0)
+        ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
     Row(
         "nor when one has printed since, as once in some minutes",
-        printed(None, {0: LogSeen(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, silent_seconds=(3600.0, 200.0)),
+        printed(
+            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, silent_seconds=(3600.0, 200.0)
+        ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
@@ -213,18 +227,18 @@ ROWS: tuple[Row, ...] = (
         every(
             attempt(1, True, State.RUNNING),
             says("beats", "within 60 s", "stacks are being collected"),
-            lambda p: {d.evidence for d in p.directives.values()} == {1},
+            lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1},
         ),
     ),
     Row(
         "and a restart when they are there",
         printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}, **COLLECTED),
-        Reason.LOG_RULE,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.evidence_since is None),
+        Reason.LOG_RULE_TRIGGERED,
+        every(attempt(2, False, State.RESTARTING), lambda p: p.status.diagnostics_request_time is None),
     ),
     Row(
         "one rank that prints it speaks for all",
-        printed(BEATS, {0: WAITED_FOR, 1: LogSeen(name="beats", watched_seconds=90.0, seen_seconds_ago=20.0)}),
+        printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, seen_seconds_ago=20.0)}),
         Reason.TRAINING,
         no_action,
     ),
@@ -233,17 +247,17 @@ ROWS: tuple[Row, ...] = (
         printed(
             BEATS,
             {
-                0: LogSeen(name="beats", watched_seconds=900.0, seen_seconds_ago=400.0),
-                1: LogSeen(name="beats", watched_seconds=900.0, seen_seconds_ago=310.0),
+                0: LogObservation(name="beats", watched_seconds=900.0, seen_seconds_ago=400.0),
+                1: LogObservation(name="beats", watched_seconds=900.0, seen_seconds_ago=310.0),
             },
             **COLLECTED,
         ),
-        Reason.LOG_RULE,
+        Reason.LOG_RULE_TRIGGERED,
         says("for more than 300 s", "beats"),
     ),
     Row(
         "after the last line none is waited for",
-        printed(BEATS, {0: WAITED_FOR, 1: LogSeen(name="beats", watched_seconds=90.0, stopped=True)}),
+        printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, stopped=True)}),
         Reason.TRAINING,
         no_action,
     ),
@@ -257,24 +271,26 @@ ROWS: tuple[Row, ...] = (
     Row(
         "a restart that is asked for",
         asked_for(HEALTHY, "2026-11-30T12:00:00Z"),
-        Reason.RESTART_ASKED,
+        Reason.RESTART_REQUESTED,
         every(
             attempt(2, False, State.RESTARTING),
             no_action,
             lambda p: (
-                p.status.restarts.disruption == 1 and p.status.budget is None and p.status.ledger[-1].slot is None
+                p.status.restarts.disruption == 1
+                and p.status.budget is None
+                and p.status.failure_history[-1].slot is None
             ),
         ),
     ),
     Row(
         "also without watchdog",
         asked_for(world(job(status(), watchdog=False), PODS, {0: trains(0), 1: trains(1)}), "again"),
-        Reason.RESTART_ASKED,
+        Reason.RESTART_REQUESTED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
         "once for each time it is asked",
-        asked_for(world(job(status(restart_asked="again")), PODS, {0: trains(0), 1: trains(1)}), "again"),
+        asked_for(world(job(status(handled_restart_request="again")), PODS, {0: trains(0), 1: trains(1)}), "again"),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
@@ -282,7 +298,7 @@ ROWS: tuple[Row, ...] = (
         "ranks that do not run are not restarted again when they do",
         asked_for(world(job(restarting()), PODS, in_two()), "again"),
         Reason.NO_CHECKPOINT_YET,
-        every(attempt(2, True, State.RESTARTING), lambda p: p.status.restart_asked == "again"),
+        every(attempt(2, True, State.RESTARTING), lambda p: p.status.handled_restart_request == "again"),
     ),
     Row(
         "a failure at the same time has the word",

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import NamedTuple, TypeVar
 
-from ciuic_api.wire.lineage import CheckpointId, counts
+from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.checkpointing.manifest import Damaged
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierFull, NotHeld, ShardCorrupt
@@ -102,7 +102,9 @@ def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
     """What is not on the lineage. A copy that an upload reads stays for the moment: the upload discards it at its end."""
     for rank, tier in tiers.items():
         for found in tier.held():
-            if not counts(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(found.checkpoint):
+            if not is_on_lineage(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(
+                found.checkpoint
+            ):
                 logger.info("rank %s: the memory copy %s is of a dead branch and is discarded", rank, found.checkpoint)
 
 

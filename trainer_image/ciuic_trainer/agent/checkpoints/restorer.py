@@ -46,16 +46,16 @@ class Restoring:
 
     def waiting(self, now: float) -> RestoreWait | None:
         if self._waits is not None:
-            return RestoreWait(seconds=now - self._waits[0], why=self._waits[1])
+            return RestoreWait(seconds=now - self._waits[0], message=self._waits[1])
         over = (self.restored, self.failed, self.broken) != (None, None, None)
         if not over and now - self._began > LONG_SECONDS:
             why = f"after {LONG_SECONDS / 60:.0f} minutes the checkpoint is still on its way into memory"
-            return RestoreWait(seconds=now - self._began, why=why)
+            return RestoreWait(seconds=now - self._began, message=why)
         return None
 
     def fail(self, failure: RestoreFailure) -> None:
         """Found by the agent, or by a rank that had it already."""
-        logger.error("checkpoint %s can not be restored: %s", failure.checkpoint, failure.why)
+        logger.error("checkpoint %s can not be restored: %s", failure.checkpoint, failure.message)
         self.failed = failure
 
     def start(
@@ -91,7 +91,7 @@ class Restoring:
             self._waits = self._waits[0] if self._waits is not None else time.monotonic(), message
             await asyncio.sleep(FETCH_AGAIN_SECONDS)
         elif isinstance(outcome, (Damaged, StoreError, MemoryTierError)):
-            self.fail(RestoreFailure(checkpoint=checkpoint, why=str(outcome)))
+            self.fail(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
         elif isinstance(outcome, pod_tier.NoRoom):
             logger.error("%s", outcome)
             self.broken = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")

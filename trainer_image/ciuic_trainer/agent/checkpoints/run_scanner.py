@@ -164,7 +164,7 @@ class RunWatch:
             attempts=tuple(attempts[-ATTEMPTS_TOLD:]),
             manifests=tuple(sound),
             refused=tuple(_bounded(refused)),
-            contract=contract,
+            compatibility_key=contract,
             scanned_attempt=attempt,
             claimed_attempt=self._claimed,
             highest_attempt=store.highest_attempt() if attempt == 0 else 0,

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, counts
-from ciuic_api.wire.messages import Keep
+from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
+from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier
 
 
@@ -18,12 +18,12 @@ class Orders:
     lineage: tuple[Attempt, ...] = ()
     tiers: Mapping[int, MemoryTier] = field(default_factory=dict)
     """By rank, of this pod."""
-    keep: Keep = field(default_factory=Keep)
+    keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -1e9
     """When a directive last confirmed the attempt, of the monotonic clock."""
 
     def count(self, checkpoint: CheckpointId) -> bool:
-        return counts(checkpoint, self.attempt, self.lineage)
+        return is_on_lineage(checkpoint, self.attempt, self.lineage)
 
     @property
     def restored(self) -> CheckpointId | None:

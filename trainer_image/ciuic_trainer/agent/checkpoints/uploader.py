@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Keep, UploadState
+from ciuic_api.wire.messages import RetentionPolicy, UploadState
 from ciuic_trainer.checkpointing.manifest import Damaged, ShardRecord, best_of, checksums
 from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier, NotHeld, Pinned, ShardCorrupt
 from ciuic_trainer.checkpointing.repository import RunStore
@@ -129,7 +129,7 @@ class Uploads:
                 _settle(orders.tiers[rank], held.checkpoint)
         self.wake()
 
-    def confirm(self, attempt: int, keep: Keep, at: float) -> None:
+    def confirm(self, attempt: int, keep: RetentionPolicy, at: float) -> None:
         """A directive for this attempt was heard."""
         with self._lock:
             if attempt == self._orders.attempt:
@@ -159,7 +159,7 @@ class Uploads:
                 committed=self._committed,
                 pending=len(waiting),
                 failing_seconds=now - since if since is not None else 0.0,
-                goes_on=self._run.parts_taken > self._taken_before,
+                progressing=self._run.parts_taken > self._taken_before,
                 waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
                 message=redact(self._message)[:MESSAGE_CHARACTERS],
             )

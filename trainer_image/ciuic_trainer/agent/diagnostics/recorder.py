@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.wire.messages import Evidence, Stack
+from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_trainer.agent.ranks.group import Subject
 from ciuic_trainer.checkpointing.repository import RunStore
 from ciuic_trainer.storage.s3 import StoreError
@@ -39,7 +39,7 @@ class Witness:
     """What the driver says of them now."""
     uploading: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "evidence"))
     """Of its own: a store that is away holds each for a minute, and copies in memory are to come back meanwhile."""
-    newest: Evidence | None = None
+    newest: Diagnostics | None = None
     _taken: dict[tuple[int, int], int] = field(default_factory=dict)
     """By attempt and number: as which of all it was asked for."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -96,7 +96,7 @@ class Witness:
         except Exception as error:
             logger.exception("collecting diagnostics failed with an unexpected error")
             stacks, whole = (), {"error": repr(error)}
-        self._tell(Evidence(attempt=attempt, number=number, stacks=stacks))
+        self._tell(Diagnostics(attempt=attempt, request_id=number, stacks=stacks))
         told = {"attempt": attempt, "number": number, "slot": slot, **self.gpus()}
         data = json.dumps(redact_document(told | whole), indent=1).encode()
         try:
@@ -112,7 +112,7 @@ class Witness:
         except StoreError as error:
             logger.warning("evidence %s could not be uploaded: %s", name, error)
             return
-        self._tell(Evidence(attempt=attempt, number=number, stacks=stacks, place=place))
+        self._tell(Diagnostics(attempt=attempt, request_id=number, stacks=stacks, uri=place))
 
     def _write(self, name: str, data: bytes) -> None:
         self.folder.mkdir(exist_ok=True)
@@ -122,7 +122,7 @@ class Witness:
         for old in sorted(self.folder.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)[:-KEPT]:
             old.unlink()
 
-    def _tell(self, found: Evidence) -> None:
+    def _tell(self, found: Diagnostics) -> None:
         """An upload may end after something newer was found."""
         newest = self.newest
         if newest is not None and self._order(found) < self._order(newest):
@@ -130,5 +130,5 @@ class Witness:
         self.newest = found
         self.told()
 
-    def _order(self, found: Evidence) -> int:
-        return self._taken[found.attempt, found.number]
+    def _order(self, found: Diagnostics) -> int:
+        return self._taken[found.attempt, found.request_id]

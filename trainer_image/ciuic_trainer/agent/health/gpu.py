@@ -44,7 +44,7 @@ class GpuWatch:
     def told(self) -> tuple[GpuFault, ...]:
         """Has to be asked for: nobody is called because the driver is silent."""
         is_silent = time.monotonic() - self._asked_at > SILENT_SECONDS
-        return (*self._noted, GpuFault(gpu=0, silent=True)) if is_silent else self._noted
+        return (*self._noted, GpuFault(gpu=0, unresponsive=True)) if is_silent else self._noted
 
     def evidence(self) -> dict[str, Any]:
         """For people: also what the GPUs did when they were last looked at, which was mostly before a rank ended."""

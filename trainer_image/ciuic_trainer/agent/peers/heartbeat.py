@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import aiohttp
 from aiohttp import web
 
-from ciuic_api.wire.messages import Listener, Neighbour, NeighbourSeen
+from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 from .client import PATH
 from .replicator import Copies
@@ -29,7 +29,7 @@ ANSWER_SECONDS = 1.5
 class _Known:
     """A neighbour and what came of asking it."""
 
-    neighbour: Neighbour
+    neighbour: Peer
     pinging: asyncio.Task[None]
     silent_seconds: float = 0.0
     soon: asyncio.Event = field(default_factory=asyncio.Event)
@@ -68,7 +68,7 @@ class Neighbours:
         if self._runner is not None:
             await self._runner.cleanup()
 
-    def know(self, told: Iterable[Neighbour]) -> None:
+    def know(self, told: Iterable[Peer]) -> None:
         """All neighbours there are. Of a pod that the operator does not know where to find, the old address stays."""
         neighbours = {neighbour.slot: neighbour for neighbour in told}
         for slot, known in list(self._known.items()):
@@ -89,9 +89,9 @@ class Neighbours:
         for known in self._known.values():
             known.soon.set()
 
-    def seen(self) -> tuple[NeighbourSeen, ...]:
+    def seen(self) -> tuple[PeerHealth, ...]:
         return tuple(
-            NeighbourSeen(incarnation=known.neighbour.incarnation, silent_seconds=round(known.silent_seconds, 1))
+            PeerHealth(incarnation=known.neighbour.incarnation, unreachable_seconds=round(known.silent_seconds, 1))
             for _, known in sorted(self._known.items())
         )
 

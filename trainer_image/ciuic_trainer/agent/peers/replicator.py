@@ -19,7 +19,7 @@ from aiohttp import web
 
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId, counts
+from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.agent.ranks.launch import Launch
@@ -125,7 +125,7 @@ class Copies:
         if attempt is None or slot != self._before(attempt) or (self._copying is not None and not self._copying.done()):
             return
         for checkpoint in msgspec.json.decode(answer, type=tuple[CheckpointId, ...]):
-            if checkpoint not in self.kept() and counts(checkpoint, attempt.attempt, attempt.lineage):
+            if checkpoint not in self.kept() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
                 self._copying = asyncio.create_task(self._copy(attempt, listener, checkpoint))
 
     async def _copy(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:

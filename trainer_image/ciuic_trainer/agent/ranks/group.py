@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, PhaseTime, RankState, Remark, Rollback
+from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, PhaseTime, RankState, RankWarning, Rollback
 from ciuic_trainer.ipc import fault_injection, messages
 from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.system import cgroup_memory
@@ -58,7 +58,7 @@ class LocalRanks:
         self._memory = cgroup_memory.Memory()
         """As it was when the ranks were started."""
         self.log = LogWatch(time.monotonic, wake)
-        self.remarks: dict[str, Remark] = {}
+        self.remarks: dict[str, RankWarning] = {}
         """The newest of each reason."""
         self.rollback: Rollback | None = None
         self.processes = Ranks()
@@ -104,13 +104,16 @@ class LocalRanks:
     def hear(self, message: messages.Record | messages.RollbackAsked) -> None:
         if isinstance(message, messages.RollbackAsked):
             logger.warning(
-                "rank %s asks to go back to step %s: %s", message.rank, message.rollback.to_step, message.rollback.why
+                "rank %s asks to go back to step %s: %s",
+                message.rank,
+                message.rollback.to_step,
+                message.rollback.message,
             )
             self.rollback = message.rollback
             return
         logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
         seen = self._seen(message.rank) if message.rank in self._readers else None
-        remark = Remark(reason=message.reason, message=message.message, step=seen.step if seen is not None else 0)
+        remark = RankWarning(reason=message.reason, message=message.message, step=seen.step if seen is not None else 0)
         self.remarks[message.reason] = remark
 
     def states(self, now: float) -> tuple[RankState, ...]:

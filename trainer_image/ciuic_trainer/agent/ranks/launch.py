@@ -160,7 +160,7 @@ class Launch:
                 checkpoint_every_steps=self._config.checkpoint_every_steps,
                 memory_every_steps=self._config.memory_every_steps,
                 accelerator=self._config.accelerator,
-                contract=self._config.contract,
+                contract=self._config.compatibility_key,
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
                 data_folder=self.data_folder(directive.attempt),

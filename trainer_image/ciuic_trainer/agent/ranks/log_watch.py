@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from ciuic_api.spec.patterns import Matcher, compile_pattern
-from ciuic_api.wire.messages import FailureKind, LogPattern, LogSeen
+from ciuic_api.wire.messages import FailureKind, LogObservation, LogPattern
 from ciuic_trainer.system.redaction import redact
 
 from .exit_cause import classify_error
@@ -72,7 +72,7 @@ class LogWatch:
         """Of a line that is not whole, what is waited for has come; what is a fault, or an end, may yet be something else."""
         full_line, line = line, line[:LINE_CHARACTERS]
         for search in self._searches:
-            if not whole and not search.asked.waits:
+            if not whole and not search.asked.report_absence:
                 continue
             name = search.asked.name
             found = search.matches(line)
@@ -98,14 +98,14 @@ class LogWatch:
             if (before.last is None) is not (after.last is None) or before.stopped is not after.stopped:
                 self._told()
 
-    def seen(self) -> tuple[LogSeen, ...]:
+    def seen(self) -> tuple[LogObservation, ...]:
         now = self._clock()
         with self._lock:
-            waits = {one.name for one in self._asked if one.waits}
+            waits = {one.name for one in self._asked if one.report_absence}
             patterns = {one.name: one.pattern for one in self._asked}
             found = [(name, one) for name, one in self._seen.items() if one.last is not None or name in waits]
         return tuple(
-            LogSeen(
+            LogObservation(
                 name=name,
                 pattern=patterns[name],
                 watched_seconds=round(now - one.since, 1),

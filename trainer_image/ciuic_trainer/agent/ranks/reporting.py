@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ciuic_api.wire.messages import LOADING, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
+from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE, AgentFailure, Loss, Metrics, RankState
 from ciuic_trainer.ipc.progress import Phase, Progress, ProgressReader
 from ciuic_trainer.system.cgroup_memory import OomKill
 
@@ -26,10 +26,10 @@ def rank_states(ranks: Mapping[int, Rank], readers: Mapping[int, ProgressReader]
                 phase=seen.phase if seen else Phase.INIT,
                 step=seen.step if seen else 0,
                 micro_step=seen.micro_step if seen else 0,
-                unmoved_seconds=max(0.0, now - moved_at) if moved_at is not None else 0.0,
-                silent_seconds=max(0.0, now - rank.printed_at) if moved_at is None else 0.0,
+                stalled_seconds=max(0.0, now - moved_at) if moved_at is not None else 0.0,
+                no_output_seconds=max(0.0, now - rank.printed_at) if moved_at is None else 0.0,
                 exit_code=rank.exit_code,
-                work_seconds=round(seen.work_seconds, 6) if seen else 0.0,
+                compute_seconds=round(seen.work_seconds, 6) if seen else 0.0,
             )
         )
     return tuple(states)
@@ -49,7 +49,7 @@ def start_of(readers: Iterable[ProgressReader], restored_step: int) -> Start:
     seen = [found for reader in readers if (found := reader.read()) is not None and found.phase is not Phase.SCRIPT]
     if all(one.step > restored_step for one in seen):
         return Start.TRAINS
-    return Start.LOADS if any(one.phase in LOADING for one in seen) else Start.COMPUTES
+    return Start.LOADS if any(one.phase in LOADING_PHASES for one in seen) else Start.COMPUTES
 
 
 def rank_failure(ranks: Sequence[Rank], now: float, oom_kill: OomKill | None) -> AgentFailure | None:

@@ -89,7 +89,7 @@ class Copying:
             try:
                 yield shard
             except DamagedError as error:
-                failure = RestoreFailure(checkpoint=checkpoint, why=f"rank {self._env.rank}: {error}")
+                failure = RestoreFailure(checkpoint=checkpoint, message=f"rank {self._env.rank}: {error}")
                 self._sender.send(RestoreFailed(self._env.rank, failure))
                 raise
 

@@ -169,7 +169,9 @@ def back(since: Start, place: int, why: str, restored: int | None = None) -> Rol
     it had gone back a moment ago, which was not far enough."""
     to_step = since.completed if restored is None else min(since.completed, restored - 1)
     return Rollback(
-        why=why, to_step=max(0, to_step), skip=Skip(first=since.place, end=place, rate_factor=LOWER) if place else None
+        message=why,
+        to_step=max(0, to_step),
+        skip=Skip(first=since.place, end=place, rate_factor=LOWER) if place else None,
     )
 
 
