@@ -16,7 +16,8 @@ pytestmark = pytest.mark.e2e
 
 USER = "hostile-tenant"
 FAILING_JOBS = 5
-HOSTILE_LOG_RULES = [{"name": "overflow", "pattern": "a{,99999999999}"}, {"name": "slow", "pattern": ".*.*.*.*failed"}]
+OVERFLOWING_RULE = {"name": "overflow", "pattern": "a{,99999999999}"}
+SLOW_RULE = {"name": "slow", "pattern": ".*.*.*.*failed"}
 """The API server accepts these patterns, but they crash or block Python's `re` module."""
 REPORT_STEPS = """
 import itertools, time
@@ -107,7 +108,8 @@ def test_hostile_tenant_cannot_disturb_another_job(
 
     for incarnation in (1, 900):  # The operator has issued the first number but not the second.
         tenant.create(forge_pod(victim, incarnation))
-    watchdog = {"logRules": HOSTILE_LOG_RULES}
+    tenant.submit("regex", watchdog={"logRules": [OVERFLOWING_RULE]}).wait_reason("InvalidSpec")
+    watchdog = {"logRules": [SLOW_RULE]}
     failing = [tenant.submit(f"failing-{index}", REPORT_STEPS, watchdog=watchdog) for index in range(FAILING_JOBS)]
     for job in failing:
         job.wait_step(1)
