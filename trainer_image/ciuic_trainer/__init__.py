@@ -1,1 +1,1 @@
-"""What runs in a rank pod: the agent (process 1) and the trainer, and in `shared` what both know."""
+"""The code that runs in a training pod: the agent (PID 1), the built-in trainer and their shared libraries."""

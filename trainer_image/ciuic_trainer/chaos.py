@@ -1,4 +1,4 @@
-"""Hurts a rank of this pod: `python -m ciuic_trainer.chaos CLASS RANK`. Run in rank pods by `kubectl deepseek chaos`."""
+"""Inject a fault into a rank of this pod: `python -m ciuic_trainer.chaos FAULT RANK`."""
 
 import os
 import sys
@@ -12,18 +12,18 @@ from .ipc import fault_injection
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
-    """What was done; SystemExit with a sentence when it was not."""
+    """Inject the fault and return a description of the affected process. Exits with an error message on failure."""
     what, rank = Chaos(arguments[0]), int(arguments[1])
     if not agent_config.decode(environ[agent_config.ENV]).chaos:
-        sys.exit("the chart that made this pod does not allow chaos")
+        sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
     scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
-    attempts = sorted(scratch.glob("attempt-*"), key=lambda folder: int(folder.name.partition("-")[2]))
+    attempts = sorted(scratch.glob("attempt-*"), key=lambda path: int(path.name.partition("-")[2]))
     try:
         if not attempts:
-            raise fault_injection.NotArmedError("no attempt has been started here")
+            raise fault_injection.NotArmedError("no attempt has been started in this pod")
         pid = fault_injection.inflict(fault_injection.file_of(attempts[-1], rank), what)
     except fault_injection.NotArmedError as error:
-        sys.exit(f"rank {rank} can not be hurt: {error}")
+        sys.exit(f"cannot inject a fault into rank {rank}: {error}")
     return f"process {pid}"
 
 

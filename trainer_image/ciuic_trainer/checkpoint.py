@@ -1,4 +1,4 @@
-"""Two calls by which a script of one's own keeps its state as the built-in trainer does: in memory, and from there in S3.
+"""The checkpoint API for custom scripts. It saves training state to memory, and the agent uploads it to S3.
 
     from ciuic_trainer import checkpoint
 
@@ -7,9 +7,11 @@
         ...
         checkpoint.save(step, engine, scheduler, final=step == steps)
 
-All ranks make both, `save` after every step: the job's `spec.checkpoint` says which steps are kept. Both do nothing without
-it, or without an agent. What is given is a DeepSpeed engine of ZeRO stage 3, whose state comes back at any number of
-ranks, and whatever else has `state_dict` and `load_state_dict` and is the same on all ranks. Random generators are kept too.
+Every rank must call `load` once and `save` after every step. The job's `spec.checkpoint` selects the steps that are saved.
+Both functions do nothing if that section is absent or the script runs without an agent.
+
+You can pass a DeepSpeed ZeRO-3 engine, which can be restored at any world size, and any objects that have `state_dict` and
+`load_state_dict` and are identical on all ranks. The state of the random number generators is saved too.
 """
 
 import functools
@@ -48,7 +50,7 @@ from ciuic_trainer.train.engine.adapter import Engine, is_engine
 from . import progress
 
 OTHERS = f"{BUFFER}user state"
-"""What is not the engine's, in the format of torch.save. The name of no buffer has blanks."""
+"""The tensor with this name holds all non-engine state in `torch.save` format. The space avoids clashes with buffer names."""
 
 
 class Stateful(Protocol):
@@ -58,16 +60,21 @@ class Stateful(Protocol):
 
 
 def load(*objects: Stateful) -> int:
-    """How many steps are completed; 0 at the first start. The process group must be there."""
-    return script.load(objects) if (script := _script()) else 0
+    """Restore `objects` from the checkpoint and return the number of completed steps, or 0 if there is no checkpoint.
+
+    The process group must be initialized. Raises RestoreError if the checkpoint does not match the objects.
+    """
+    script = _script()
+    return script.load(objects) if script else 0
 
 
 def save(step: int, *objects: Stateful, final: bool = False) -> None:
-    """`step` steps are completed. The last one is kept whatever its number is, and so is the one at which the job is asked to
-    stop: then the script ends here.
+    """Save a checkpoint of `objects` after `step` completed steps, if one is due or `final` is true.
 
-    What was given may change afterwards. A thread completes the copy, and python does not end before it has; who ends by
-    `os._exit` says `final` before.
+    If the job has been asked to stop, this function saves a checkpoint and exits the script.
+
+    The objects may be modified as soon as the call returns. A background thread finishes the snapshot, and Python waits for it
+    at exit. A script that ends with `os._exit` must pass `final=True` in its last call.
     """
     if script := _script():
         script.save(step, objects, final=final)
@@ -113,7 +120,7 @@ class _Script:
         self, step: int, engine: Engine | None, others: Sequence[Stateful], *, final: bool, stopping: bool
     ) -> None:
         if engine is not None and not self._copying.all(finite(engine)):
-            raise TrainerError(f"step {step}: parameters or moments are not finite; no checkpoint is made of them")
+            raise TrainerError(f"step {step}: parameters or optimizer moments are not finite; no checkpoint was saved")
         if copy := self._copying.reserve(step, final=final, stopping=stopping):
             self._copying.write(copy, step, self._snapshot(step, engine, others))
 
@@ -133,12 +140,13 @@ class _Script:
 
     def _restore(self, shard: Shard, engine: Engine | None, others: Sequence[Stateful]) -> None:
         if OTHERS not in shard.specs:
-            raise RestoreError("the checkpoint is the built-in trainer's; choose another checkpoint.run")
+            raise RestoreError("the checkpoint was written by the built-in trainer; choose another checkpoint.run")
         saved = torch.load(io.BytesIO(shard.data(OTHERS)), map_location="cpu", weights_only=True)
         if (bool(shard.state["layout"]), len(saved["state_dicts"])) != (engine is not None, len(others)):
+            engine_description = "an engine" if shard.state["layout"] else "no engine"
             raise RestoreError(
-                f"the checkpoint has {len(saved['state_dicts'])} objects {'and an' if shard.state['layout'] else 'without'} engine;"
-                " give `load` what was given to `save`, or choose another checkpoint.run"
+                f"the checkpoint has {len(saved['state_dicts'])} objects and {engine_description};"
+                " pass the same objects to `load` as to `save`, or choose another checkpoint.run"
             )
         if engine is not None:
             kept = {name: spec for name, spec in shard.specs.items() if name != OTHERS}
@@ -146,7 +154,7 @@ class _Script:
                 restore(replace(shard, specs=kept), engine, self._device, run=None)
             for group, rates in zip(engine.param_groups, saved["param_groups"], strict=True):
                 group.update(rates)
-        elif shard.state["rng"]:  # those of another world were of other ranks
+        elif shard.state["rng"]:  # Resharding discards the per-rank generator state.
             restore_random_generators(shard, self._device)
         for one, state in zip(others, saved["state_dicts"], strict=True):
             one.load_state_dict(state)
@@ -159,8 +167,10 @@ class _Script:
 
 
 def _keep_from_children(number: int) -> None:
-    """A forked process ends by the signal as ever, also by one that comes while it is forked: `multiprocessing.Pool` ends its
-    workers so, and waits for them."""
+    """Restore the default action of a signal in forked children, even if the signal arrives during the fork.
+
+    `multiprocessing.Pool` stops its workers with SIGTERM and would wait forever if they inherited our handler.
+    """
 
     def end_by_it() -> None:
         signal.signal(number, signal.SIG_DFL)
@@ -175,35 +185,37 @@ def _keep_from_children(number: int) -> None:
 
 @functools.cache
 def _script() -> _Script | None:
-    """None where nobody would keep anything."""
-    env = RankEnv.from_environ(os.environ) if ATTEMPT in os.environ else None
-    return _Script(env) if env is not None and (env.checkpoint_every_steps or env.memory_every_steps) else None
+    """Return this process's checkpointer, or None if there is no agent or checkpointing is disabled."""
+    if ATTEMPT not in os.environ:
+        return None
+    env = RankEnv.from_environ(os.environ)
+    return _Script(env) if env.checkpoint_every_steps or env.memory_every_steps else None
 
 
 def _sorted(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stateful]]:
-    """The DeepSpeed engine, if there is one, and the rest, its scheduler of the learning rate included."""
+    """Split the objects into the DeepSpeed engine, if any, and the rest, including the engine's learning rate scheduler."""
     engines = [one for one in objects if is_engine(one)]
     if not engines:
         return None, list(objects)
     (wrapped,) = engines
     engine = Engine(wrapped)
     if engine.zero_stage != 3:
-        raise TrainerError(f"the engine has ZeRO stage {engine.zero_stage}; only stage 3 can be kept")
+        raise TrainerError(f"the engine has ZeRO stage {engine.zero_stage}; only stage 3 can be checkpointed")
     if not isinstance(engine.base_optimizer, torch.optim.Adam):
         kind = type(engine.base_optimizer).__name__
         raise TrainerError(
-            f"the engine's optimizer is {kind}; give it torch.optim.AdamW or Adam, whose state can be kept:"
-            ' in the configuration of DeepSpeed with "torch_adam": true in the params of its optimizer'
+            f"the engine's optimizer is {kind}, but only torch.optim.AdamW and Adam can be checkpointed;"
+            ' set "torch_adam": true in optimizer.params of the DeepSpeed configuration'
         )
     others = [one for one in objects if one is not wrapped]
-    scheduler = engine.lr_scheduler  # out of the configuration, or given to `initialize`: `engine.step` moves it
+    scheduler = engine.lr_scheduler  # `engine.step` advances it, even if the script never refers to it.
     if scheduler is not None and hasattr(scheduler, "state_dict") and all(one is not scheduler for one in others):
         others.append(scheduler)
     return engine, others
 
 
 def _moments_to_come(others: Sequence[Stateful]) -> int:
-    """Bytes. Adam has them from its first step on."""
+    """Return the size in bytes of the moments that Adam optimizers will allocate in their first step."""
     return sum(
         2 * parameter.nbytes
         for one in others
@@ -215,7 +227,7 @@ def _moments_to_come(others: Sequence[Stateful]) -> int:
 
 
 def _require_readable(others: Sequence[Stateful]) -> None:
-    """Before anything is trained: torch writes any object, and reads back only what can do no harm."""
+    """Raise TrainerError if an object's state can be saved but not loaded with `torch.load(weights_only=True)`."""
     for one in others:
         file = io.BytesIO()
         torch.save(one.state_dict(), file)
@@ -224,13 +236,14 @@ def _require_readable(others: Sequence[Stateful]) -> None:
             torch.load(file, map_location="cpu", weights_only=True)
         except pickle.UnpicklingError as error:
             found = re.search(r"GLOBAL (\S+)", str(error))
+            content = f"a {found[1]}" if found else "an object"
             raise TrainerError(
-                f"the state_dict of {type(one).__name__} has {f'a {found[1]}' if found else 'an object'}, which would not be"
-                " read back; give it numbers, strings, lists, dicts and tensors alone"
+                f"the state_dict of {type(one).__name__} has {content}, which cannot be loaded safely;"
+                " use only numbers, strings, lists, dicts and tensors"
             ) from error
 
 
 def _rates(engine: Engine | None) -> list[dict[str, Any]]:
-    """The settings of the engine's parameter groups: schedulers of the learning rate go on from them."""
+    """Return the hyperparameters of the engine's parameter groups, which learning rate schedulers need in order to resume."""
     groups = engine.param_groups if engine is not None else []
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]

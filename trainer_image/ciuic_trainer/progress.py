@@ -1,12 +1,12 @@
-"""Three calls by which a script of one's own tells where it is. Without an agent around they do nothing.
+"""The progress API for custom scripts. All functions do nothing if the script runs without an agent.
 
     from ciuic_trainer import progress
 
     progress.restored(first_step)             # after loading a checkpoint
-    with progress.phase("eval"): ...          # what takes longer than a step: init, compile, restore, eval, checkpoint, data
-    progress.step(step, loss=loss.item())     # a step is completed
+    with progress.phase("eval"): ...          # around slow work: init, compile, restore, eval, checkpoint, data
+    progress.step(step, loss=loss.item())     # after each optimizer step
 
-Each takes some microseconds. A job whose ranks all call `step` shows its step and loss, and a standstill is seen.
+Each call takes a few microseconds. If all ranks call `step`, the job's status shows the step and loss, and hangs are detected.
 """
 
 import functools
@@ -25,16 +25,19 @@ MOST_STEPS = 10**15
 
 
 def restored(completed: int) -> None:
-    """The script goes on after `completed` steps."""
+    """Report that the script has restored a checkpoint and resumes after `completed` steps."""
     if writer := _writer():
         writer.enter(Phase.COMPILE)  # the first step takes longer than others
         writer.restored(completed)
 
 
 def step(completed: int, *, loss: float | None = None, tokens_per_second: float | None = None) -> None:
-    """`completed` optimizer steps are done; the numbers are shown of rank 0. Raises ValueError for a number that is none."""
+    """Report the number of completed optimizer steps. The job's status shows the loss and throughput of rank 0.
+
+    Raises ValueError if `completed` is negative or at least 10**15.
+    """
     if not 0 <= completed < MOST_STEPS:
-        raise ValueError(f"progress.step is told {completed}; give the number of completed steps, from 0 to 10**15")
+        raise ValueError(f"progress.step received {completed}; pass the number of completed steps, from 0 to 10**15")
     if writer := _writer():
         writer.enter(Phase.STEP)
         writer.step(completed, loss=loss, tokens_per_second=tokens_per_second)
@@ -42,7 +45,7 @@ def step(completed: int, *, loss: float | None = None, tokens_per_second: float 
 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
-    """Of the block: each phase has a time of its own after which standing still counts. Raises ValueError for others."""
+    """Run a block in the named phase, so that this phase's hang timeout applies. Raises ValueError for an unknown name."""
     known = Phase(name)
     writer = _writer()
     if writer is None:
@@ -54,10 +57,10 @@ def phase(name: str) -> Iterator[None]:
 
 @functools.cache
 def _writer() -> ProgressWriter | None:
-    """None where no agent has started this process."""
+    """Return this process's progress writer, or None if the process was not started by an agent."""
     if PROGRESS_FILE not in os.environ:
         return None
-    # Who is watched for standing still must be able to say where it stands. A forked rank has said so before.
+    # Hang diagnostics need the rank's stacks and collectives. A forked rank has already enabled both.
     ptrace.allow()
     flight_recorder.answer(os.environ)
     return ProgressWriter(Path(os.environ[PROGRESS_FILE]), int(os.environ[ATTEMPT]), phase=Phase.SCRIPT)

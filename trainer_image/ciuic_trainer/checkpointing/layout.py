@@ -1,7 +1,7 @@
-"""Where a parameter's elements lie in the shards of a checkpoint. Pure; used by the trainer's `state` and by `resharding`.
+"""Pure functions that locate a parameter's elements in the shards of a checkpoint.
 
-A shard's `layout` lists, for each sub-group of ZeRO-3, its parameters in order with their shapes. The flat tensor of a
-sub-group is the rank's parts of its parameters one behind the other, each padded to equal length on all ranks.
+A shard's `layout` lists the names and shapes of the parameters in each ZeRO-3 sub-group. The flat tensor of a sub-group
+concatenates the rank's partitions of these parameters. Each partition is padded to the same length on all ranks.
 """
 
 import math
@@ -9,26 +9,27 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 Layout = list[list[Any]]
-"""`[[["model.norm.weight", [64]], ...], ...]`"""
+"""A layout lists `[name, shape]` pairs for each sub-group, for example `[[["model.norm.weight", [64]], ...], ...]`."""
 
 
 class Place(NamedTuple):
-    """Of one parameter's partition in the flat tensor of a sub-group."""
+    """Locates a rank's partition of one parameter in the flat tensor of a ZeRO-3 sub-group."""
 
     parameter: str
     shape: tuple[int, ...]
     group: int
     offset: int
     size: int
-    """Elements, padding included: equal on all ranks."""
+    """The partition has this many elements on every rank, including padding."""
 
     def real(self, rank: int) -> range:
-        """Which elements of the parameter a rank holds; what is behind them is padding."""
+        """Return the range of the flattened parameter's elements that `rank` holds, excluding padding."""
         whole = math.prod(self.shape)
         return range(min(rank * self.size, whole), min((rank + 1) * self.size, whole))
 
 
 def places(layout: Layout, world_size: int) -> Iterator[Place]:
+    """Yield the location of each parameter's partition when the model is sharded over `world_size` ranks."""
     for number, group in enumerate(layout):
         offset = 0
         for name, shape in group:

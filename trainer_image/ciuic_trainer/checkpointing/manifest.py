@@ -1,4 +1,4 @@
-"""The JSON beside a run's shards, and which checkpoints may be looked at. Pure; used by `run_store`."""
+"""The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a restore."""
 
 import zlib
 from collections.abc import Iterable, Sequence
@@ -12,11 +12,11 @@ from .shard_format import ShardFormatError, convert_strictly, head
 
 MANIFEST_VERSION = 1
 BLOCK_BYTES = 8 * 1024**2
-"""A shard is read and checked in blocks, so that who needs a part of it reads little more than that."""
+"""Shards are checksummed in blocks of this size, so that part of a shard can be verified without reading all of it."""
 
 
 class Damaged(Exception):
-    """A checkpoint that can not be used; the sentence says why."""
+    """The checkpoint is corrupt, incomplete or incompatible, and cannot be restored."""
 
 
 class UnsupportedVersion(Exception):
@@ -30,12 +30,12 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
     block_size_bytes: Annotated[int, msgspec.Meta(gt=0)] = BLOCK_BYTES
     crc32s: tuple[int, ...] = msgspec.field(name="block_crc32s")
-    """Of each of its blocks."""
+    """The CRC-32 checksum of each block of the shard."""
     best: CheckpointId | None = msgspec.field(default=None, name="best_checkpoint")
-    """The best one so far by its held-out loss, as the trainer has noted it in the shard."""
+    """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
 
     def block(self, number: int) -> range:
-        """Its bytes in the shard."""
+        """Return the byte range of the given block within the shard."""
         return range(number * self.block_size_bytes, min((number + 1) * self.block_size_bytes, self.size_bytes))
 
 
@@ -49,7 +49,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     world_size: int
     contract: str = msgspec.field(name="compatibility_key")
     shards: tuple[ShardRecord, ...]
-    """By rank."""
+    """The records of all shards, ordered by rank."""
 
 
 def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
@@ -64,31 +64,31 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
             )
         manifest = convert_strictly(stored, Manifest)
     except msgspec.DecodeError as error:
-        raise Damaged(f"its manifest can not be read: {error}") from error
+        raise Damaged(f"its manifest cannot be read: {error}") from error
     if manifest.checkpoint != checkpoint or any(shard.checkpoint != checkpoint for shard in manifest.shards):
-        raise Damaged("its manifest names shards of another checkpoint")
+        raise Damaged("its manifest lists shards of another checkpoint")
     if [shard.rank for shard in manifest.shards] != list(range(manifest.world_size)):
-        raise Damaged("its manifest does not name every rank's shard")
+        raise Damaged("its manifest does not list every rank's shard")
     if any(len(shard.crc32s) != -(-shard.size_bytes // shard.block_size_bytes) for shard in manifest.shards):
         raise Damaged("its manifest does not have every block's checksum")
     return manifest
 
 
 def merged(recorded: Iterable[Attempt], told: Iterable[Attempt]) -> list[Attempt]:
-    """The links that S3 has and those that the operator knows, which are written down first."""
+    """Merge the attempt records in S3 with those from the operator, which take precedence, and sort them by number."""
     links = {link.attempt: link for link in recorded} | {link.attempt: link for link in told}
     return [links[number] for number in sorted(links)]
 
 
 def in_order_of_use(found: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
-    """Those on the lineage of `tip`, newest first, then the others, newest first."""
+    """Sort checkpoints for a restore: those on the lineage of attempt `tip`, then the rest, each group newest first."""
     everything = sorted(found, reverse=True)
     mine = filter_by_lineage(everything, tip, attempts)
     return [*mine, *(checkpoint for checkpoint in everything if checkpoint not in set(mine))]
 
 
 def best_of(payload: memoryview) -> CheckpointId | None:
-    """Noted in a shard; None in what no trainer of ours has written."""
+    """Return the best checkpoint recorded in a shard's header, or None if the header does not record one."""
     try:
         found = head(payload)
         noted = found.state["train"]["best_checkpoint"] if found is not None else None

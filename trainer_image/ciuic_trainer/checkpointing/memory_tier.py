@@ -1,13 +1,12 @@
 """The memory tier of one rank: a directory of two or three preallocated buffers in a memory-backed volume.
 
-The trainer copies its shard into a free buffer and goes on; the agent reads it from there and uploads it. Training
-never waits for a reader: where no buffer is free, the copy is skipped. The commit word of a buffer is written last, so
-a rank that dies in the middle of a copy leaves an incomplete buffer and never a wrong one. The newest complete
-checkpoint is never written over. A reader pins a buffer by a shared flock, which ends with its process.
+The trainer writes a snapshot of its shard to a free buffer and continues. The agent uploads it from there. Training never
+waits for a reader: if no buffer is free, the snapshot is skipped. A buffer's commit marker is written last, so a rank that
+dies while writing leaves a buffer that is recognizably incomplete. The newest complete snapshot is never overwritten.
+A reader pins a buffer with a shared flock, which is released if its process dies.
 
-Where a checkpoint is of use only when all ranks have it, all ranks must decide alike. So `reserve` says whether a copy
-can be made before anything is written, and `upload_pending` whether an earlier one still waits for its upload: the
-trainer reduces both over all ranks and copies, or persists, only when all can.
+A checkpoint is only usable if every rank has it, so all ranks must make the same decision. Before writing, the trainer
+all-reduces the results of `reserve` and `upload_pending`, and takes or uploads a snapshot only if every rank can.
 """
 
 import errno
@@ -27,11 +26,11 @@ from ciuic_api.wire.lineage import CheckpointId
 BUFFERS = 3
 HEADER_BYTES = 4096
 GROWTH_BYTES = 64 * 1024
-"""Room kept behind the payload: the JSON in its header grows and shrinks by some digits, and a buffer seldom has to grow."""
+"""Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between steps."""
 
 _MAGIC = b"CIUICMT1"
 _FIELDS = struct.Struct("<8sQQIIQII")
-"""magic, step, attempt, rank, world size, payload bytes, payload crc32, persist"""
+"""A buffer header holds: magic, step, attempt, rank, world size, payload size, payload CRC-32 and the upload flag."""
 _CRC = struct.Struct("<I")
 _WORD = struct.Struct("<Q")
 _COMMIT_OFFSET = 512
@@ -43,15 +42,15 @@ _WANTED = 0x77616E7465642121
 
 
 class MemoryTierError(Exception):
-    """Base of what can go wrong with the memory tier."""
+    """The base class for errors in reading or writing in-memory snapshots."""
 
 
 class MemoryTierFull(MemoryTierError):
-    """The volume is smaller than what the buffers need; the message has the numbers."""
+    """The memory-backed volume is too small for the snapshot buffers."""
 
 
 class NotHeld(MemoryTierError):
-    """No complete buffer holds this checkpoint, or it is being written over right now."""
+    """No complete buffer holds the requested checkpoint, or its buffer is being overwritten."""
 
 
 class ShardCorrupt(MemoryTierError):
@@ -60,7 +59,7 @@ class ShardCorrupt(MemoryTierError):
 
 @dataclass(frozen=True, kw_only=True)
 class Held:
-    """A complete buffer, as its header says. Whether its payload is sound only `open_verified` tells."""
+    """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `open_verified`."""
 
     checkpoint: CheckpointId
     rank: int
@@ -68,9 +67,9 @@ class Held:
     size_bytes: int
     crc32: int
     persist: bool
-    """The trainer asked for its upload, or somebody later."""
+    """True if the snapshot has been marked for upload to S3."""
     settled: bool
-    """Its upload is done, or is no longer wanted."""
+    """True if the snapshot's upload has finished or was canceled."""
 
     @property
     def pending(self) -> bool:
@@ -81,7 +80,7 @@ class Buffer:
     """One open buffer file, locked for as long as the object is open."""
 
     def __init__(self, path: Path, lock: int) -> None:
-        """Raises BlockingIOError when somebody holds a lock that excludes `lock`."""
+        """Open and lock the buffer file. Raises BlockingIOError if a conflicting lock is held."""
         self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             fcntl.flock(self._descriptor, lock | fcntl.LOCK_NB)
@@ -94,7 +93,7 @@ class Buffer:
 
     def close(self) -> None:
         if self._descriptor >= 0:
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # closing alone would leave it to a mapping that lives on
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # An open mapping would keep the lock after close().
             os.close(self._descriptor)
             self._descriptor = -1
 
@@ -108,10 +107,10 @@ class Buffer:
 
 
 class Reservation(Buffer):
-    """A buffer that only its holder may write. Its former content counts until `begin`."""
+    """A buffer that is locked for writing. Its previous snapshot remains valid until `begin` is called."""
 
     def begin(self, size_bytes: int) -> None:
-        """Nothing in this buffer counts from here on until `commit`."""
+        """Invalidate the buffer until the next `commit`, and allocate space for a payload of `size_bytes`."""
         os.pwrite(self._descriptor, _WORD.pack(0), _COMMIT_OFFSET)
         os.pwrite(self._descriptor, _WORD.pack(0), _SETTLED_OFFSET)
         os.pwrite(self._descriptor, _WORD.pack(0), _WANTED_OFFSET)
@@ -121,17 +120,17 @@ class Reservation(Buffer):
         return os.fstat(self._descriptor)
 
     def area(self) -> mmap.mmap:
-        """The whole buffer, to be written to while a reservation of it is held: this one, or a later one."""
+        """Map the whole buffer into memory. The mapping may be reused, but only written while the buffer is reserved."""
         return mmap.mmap(self._descriptor, 0)
 
     def write(self, chunk: memoryview, offset_bytes: int) -> None:
-        """By system calls, not through a mapping: no page faults, and a full volume is an error, not a SIGBUS."""
+        """Write part of the payload with `pwrite`, which avoids page faults and a SIGBUS on a full volume."""
         while chunk.nbytes:
             written = os.pwrite(self._descriptor, chunk, HEADER_BYTES + offset_bytes)
             chunk, offset_bytes = chunk[written:], offset_bytes + written
 
     def commit(self, held: Held) -> None:
-        """The payload is complete. Releases the buffer."""
+        """Write the header, mark the snapshot as complete and release the buffer."""
         fields = _FIELDS.pack(
             _MAGIC,
             held.checkpoint.step,
@@ -148,20 +147,21 @@ class Reservation(Buffer):
 
 
 class Pinned(Buffer):
-    """A complete buffer that cannot be written over while this is open."""
+    """A complete buffer that cannot be overwritten while this object is open."""
 
     def payload(self) -> memoryview:
-        """Read-only, and to be read only while the pin is held."""
+        """Return a read-only view of the snapshot. It is only valid while the buffer is pinned."""
         held = self.held()
         assert held is not None
         area = mmap.mmap(self._descriptor, HEADER_BYTES + held.size_bytes, access=mmap.ACCESS_READ)
         return memoryview(area)[HEADER_BYTES:]
 
     def want(self) -> None:
-        """Its upload, which nobody has asked for so far."""
+        """Mark this in-memory snapshot for upload to S3."""
         os.pwrite(self._descriptor, _WORD.pack(_WANTED), _WANTED_OFFSET)
 
     def settle(self) -> None:
+        """Record that this snapshot's upload has finished or was canceled."""
         os.pwrite(self._descriptor, _WORD.pack(_SETTLED), _SETTLED_OFFSET)
 
 
@@ -172,13 +172,13 @@ class MemoryTier:
         self._world_size = world_size
         self._most_buffers = most_buffers
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
-        """Made once: pathlib interns the parts of every path, and where those die at each step, CPython's table of them grows."""
+        """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
 
     def prepare(self, payload_bytes: int, ranks: int) -> int:
-        """Allocate the buffers and say how many there are. At least two are needed: one to keep, one to write.
+        """Allocate the snapshot buffers and return their number. Raises MemoryTierFull if fewer than two fit.
 
-        The third is taken only where each of the volume's `ranks` can have one: whoever came first would else leave too
-        little for the others.
+        A third buffer is only allocated if all `ranks` that share the volume can have one. Otherwise the first rank could
+        leave too little space for the others.
         """
         self._directory.mkdir(parents=True, exist_ok=True)
         wanted = HEADER_BYTES + payload_bytes + GROWTH_BYTES
@@ -198,18 +198,18 @@ class MemoryTier:
         return buffers
 
     def held(self) -> list[Held]:
-        """All complete buffers, newest first."""
+        """Return the headers of this rank's complete snapshots, newest first."""
         found = [held for path in self._paths if (held := _peek(path)) is not None and self._is_ours(held)]
         return sorted(found, key=lambda held: held.checkpoint, reverse=True)
 
     def upload_pending(self) -> bool:
-        """Whether a checkpoint that is to be uploaded has not been."""
+        """Return whether any snapshot is waiting to be uploaded."""
         return any(held.pending for held in self.held())
 
     def reserve(self, *, persist: bool) -> Reservation | None:
-        """A buffer to write to, or None where all are pinned, kept or waiting for their upload.
+        """Lock a buffer for writing. Returns None if every buffer is pinned, holds the newest snapshot or awaits upload.
 
-        A checkpoint that waits for its upload gives way only to one that is to be uploaded itself.
+        A snapshot that awaits upload is only replaced if `persist` is true, meaning that the new one will be uploaded too.
         """
         newest = next(iter(self.held()), None)
 
@@ -237,7 +237,7 @@ class MemoryTier:
         return candidates[0][1] if candidates else None
 
     def write(self, checkpoint: CheckpointId, *, persist: bool, chunks: Iterable[memoryview], size_bytes: int) -> bool:
-        """`reserve` and `write_reserved` in one, for who need not agree with other ranks. False: skipped."""
+        """Write a snapshot without coordinating with other ranks. Returns False if no buffer is free."""
         reservation = self.reserve(persist=persist)
         if reservation is None:
             return False
@@ -253,24 +253,24 @@ class MemoryTier:
         chunks: Iterable[memoryview],
         size_bytes: int,
     ) -> None:
-        """Copy `chunks`, which must be `size_bytes` in sum, and commit them. Releases the buffer in any case."""
+        """Write `chunks`, which must total `size_bytes`, to a reserved buffer and commit it. Always releases the buffer."""
         with reservation:
             reservation.begin(size_bytes)
             offset = crc = 0
             for chunk in chunks:
                 if offset + chunk.nbytes > size_bytes:
-                    raise MemoryTierError(f"more than the announced {size_bytes} bytes")
+                    raise MemoryTierError(f"the snapshot is larger than the expected {size_bytes} bytes")
                 reservation.write(chunk, offset)
-                crc = zlib.crc32(chunk, crc)  # of the source: a copy that went wrong is found by the reader
+                crc = zlib.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
                 offset += chunk.nbytes
             if offset != size_bytes:
-                raise MemoryTierError(f"{offset} bytes given, {size_bytes} announced")
+                raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
             self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc)
 
     def commit(
         self, reservation: Reservation, checkpoint: CheckpointId, *, persist: bool, size_bytes: int, crc32: int
     ) -> None:
-        """Its payload is complete. Releases the buffer."""
+        """Mark the snapshot in a reserved buffer as complete and release the buffer."""
         reservation.commit(
             Held(
                 checkpoint=checkpoint,
@@ -284,7 +284,7 @@ class MemoryTier:
         )
 
     def pin(self, checkpoint: CheckpointId) -> tuple[Pinned, Held]:
-        """Hold the buffer with this checkpoint, unverified. NotHeld when there is none."""
+        """Protect a snapshot from being overwritten, without verifying it. Raises NotHeld if it is not in memory."""
         for path in self._with(checkpoint):
             try:
                 buffer = Pinned(path, fcntl.LOCK_SH)
@@ -315,16 +315,19 @@ class MemoryTier:
         raise NotHeld(f"checkpoint {checkpoint} is not in memory")
 
     def open_verified(self, checkpoint: CheckpointId) -> tuple[Pinned, memoryview]:
-        """The payload, checked against its checksum, and the pin to close when done with it."""
+        """Verify a snapshot and return its pinned buffer, which the caller must close, and its payload.
+
+        Raises NotHeld if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
+        """
         pinned, held = self.pin(checkpoint)
         payload = pinned.payload()
         if zlib.crc32(payload) != held.crc32:
             pinned.close()
-            raise ShardCorrupt(f"the memory copy of checkpoint {checkpoint} of rank {self._rank} fails its checksum")
+            raise ShardCorrupt(f"the in-memory snapshot {checkpoint} of rank {self._rank} fails its checksum")
         return pinned, payload
 
     def discard(self, checkpoint: CheckpointId) -> bool:
-        """Forget a checkpoint. False when it is pinned."""
+        """Remove a snapshot from memory. Returns False if a reader has pinned it."""
         for path in self._with(checkpoint):
             try:
                 buffer = Reservation(path, fcntl.LOCK_EX)
@@ -337,16 +340,16 @@ class MemoryTier:
         return all(held.checkpoint != checkpoint for held in self.held())
 
     def _with(self, checkpoint: CheckpointId) -> list[Path]:
-        """Of the others none is locked, not for a moment: somebody who looks for what is in it would take it for gone."""
+        """Find the buffers that hold a checkpoint without taking locks, which would make other snapshots appear missing."""
         return [path for path in self._paths if (held := _peek(path)) is not None and held.checkpoint == checkpoint]
 
     def _is_ours(self, held: Held) -> bool:
-        """What another world size wrote under the same identity is another part of the checkpoint."""
+        """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
         return (held.rank, held.world_size) == (self._rank, self._world_size)
 
 
 def _peek(path: Path) -> Held | None:
-    """What a buffer holds, without a lock."""
+    """Read a buffer's header without locking it. Returns None if the buffer is missing or incomplete."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -358,7 +361,7 @@ def _peek(path: Path) -> Held | None:
 
 
 def _read_header(descriptor: int) -> Held | None:
-    """What the buffer holds, or None when it is not complete."""
+    """Read the header of an open buffer. Returns None if the buffer is incomplete."""
     raw = os.pread(descriptor, HEADER_BYTES, 0)
     if len(raw) < HEADER_BYTES or _WORD.unpack_from(raw, _COMMIT_OFFSET)[0] != _COMMITTED:
         return None
@@ -389,7 +392,7 @@ def _read_pieces(descriptor: int, held: Held, piece_bytes: int) -> Iterator[byte
 
 
 def _allocate(descriptor: int, size_bytes: int) -> None:
-    """Real pages, not a sparse file: writing to a hole of a full volume would kill the process by SIGBUS."""
+    """Allocate real pages for a buffer file. Writing to a sparse mapping on a full volume would cause a SIGBUS."""
     if os.fstat(descriptor).st_size >= size_bytes:
         return
     size_bytes += GROWTH_BYTES

@@ -1,11 +1,10 @@
-"""The checkpoints of one run in S3: owner, attempts, shards, manifests. Synchronous; used by `uploads`, `run_watch`
-and `memory`, from their threads.
+"""Commits, reads and deletes the checkpoints of one run in S3. All calls block. The run's prefix contains:
 
-OWNER.json                       whose run it is; changed by compare-and-set
-attempts/<n>.json                parent and restored checkpoint; written once, before the attempt's first manifest
+OWNER.json                                the job that owns the run; updated by compare-and-swap
+attempts/<n>.json                         the attempt's parent and restored checkpoint; written once, before its first manifest
 steps/<step>.a<attempt>/rank-%05d         a shard
-steps/<step>.a<attempt>/rank-%05d.json    its record: size and checksum, written after it
-manifests/<step>.a<attempt>.json          makes the checkpoint exist; written once, when every record is there
+steps/<step>.a<attempt>/rank-%05d.json    the shard's size and checksums; written after the shard
+manifests/<step>.a<attempt>.json          commits the checkpoint; written once, after all shard records
 """
 
 import io
@@ -27,7 +26,7 @@ from .retention import find_abandoned, find_expired, find_incomplete
 from .shard_reader import Content, ShardReader
 
 AT_ONCE = 8
-"""Requests for small objects of which there is one per rank or attempt."""
+"""At most this many requests for per-rank or per-attempt objects run concurrently."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -40,9 +39,9 @@ class RunStore:
         self._world_size = world_size
         self._contract = contract
         self._recorded: set[Attempt] = set()
-        """Attempt records known to be written."""
+        """These attempt records are known to exist in S3."""
         self._attempts: dict[str, tuple[str, Attempt]] = {}
-        """By key, with the ETag: a record is written once, so it is read once."""
+        """Caches the ETag and content of each attempt record by object key, since the records never change."""
 
     @property
     def parts_taken(self) -> int:
@@ -54,19 +53,19 @@ class RunStore:
     def _shard_key(self, checkpoint: CheckpointId, rank: int) -> str:
         return self._key("steps", str(checkpoint), f"rank-{rank:05d}")
 
-    # --- whose run it is ------------------------------------------------------------------------------------------
+    # --- Ownership ---
 
     def probe(self, nonce: str) -> None:
-        """Write, read, list, write on both conditions, delete: what checkpoints will need. Raises Refused or Unreachable."""
+        """Check that the bucket supports reads, listings, conditional writes and deletes. Raises Refused or Unreachable."""
         key = self._key(f".probe-{nonce}")
         etag = self._store.put(key, b"probe", new=True)
         try:
             if self._store.get(key)[0] != b"probe":
-                raise Refused(f"bucket {self._store.bucket} gives back something else than was written")
+                raise Refused(f"bucket {self._store.bucket} returned different data than was written to it")
             if key not in [found.key for found in self._store.list(key)]:
                 raise Refused(
-                    f"bucket {self._store.bucket} does not list what is written below {self._prefix}; apply the job anew"
-                    " with a checkpoint.path without empty parts, . and .."
+                    f"bucket {self._store.bucket} does not list objects written under {self._prefix}; recreate the job"
+                    " with a checkpoint.path that has no empty, '.' or '..' segments"
                 )
             self._must_refuse("If-None-Match", lambda: self._store.put(key, b"again", new=True))
             self._store.put(key, b"changed", etag=etag)
@@ -89,10 +88,10 @@ class RunStore:
         try:
             return msgspec.json.decode(data, type=Owner), etag
         except msgspec.DecodeError as error:
-            raise Refused(f"{self._key('OWNER.json')} can not be read ({error}): correct or delete it") from error
+            raise Refused(f"{self._key('OWNER.json')} cannot be read ({error}): correct or delete it") from error
 
     def claim(self, mine: Owner, take_over: str) -> Owner | None:
-        """Write OWNER.json for this attempt. Returns who stands in the way: another job, or a later attempt; else None."""
+        """Claim the run by writing OWNER.json. Returns None on success, or the other job or later attempt that owns it."""
         known, etag = self.owner()
         if known == mine:
             return None
@@ -108,15 +107,15 @@ class RunStore:
                 self._store.put(self._key("OWNER.json"), data, etag=etag)
         except Exists:
             other, _ = self.owner()
-            if other == known:  # S3 says 409 also where two writes met and neither counts
+            if other == known:  # S3 also returns 409 if two writes conflict and neither succeeds.
                 raise Unreachable(f"{self._key('OWNER.json')} could not be written: try again") from None
             return other if other != mine else None
         return None
 
-    # --- what there is --------------------------------------------------------------------------------------------
+    # --- Listing ---
 
     def attempts(self) -> list[Attempt]:
-        """All records, by number."""
+        """Return all attempt records of the run, sorted by attempt number."""
         listed = [
             entry
             for entry in self._store.list(self._key("attempts/"))
@@ -133,11 +132,11 @@ class RunStore:
             return msgspec.json.decode(data, type=Attempt)
         except msgspec.DecodeError as error:
             raise Refused(
-                f"{key} can not be read ({error}): bring it back, or choose another checkpoint.run"
+                f"{key} cannot be read ({error}): restore the object, or choose another checkpoint.run"
             ) from error
 
     def checkpoints(self) -> list[CheckpointId]:
-        """Those that have a manifest."""
+        """List the committed checkpoints, which are those that have a manifest."""
         names = [_name(entry.key).removesuffix(".json") for entry in self._store.list(self._key("manifests/"))]
         return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
 
@@ -150,7 +149,7 @@ class RunStore:
             raise Refused(str(error)) from error
 
     def check_present(self, manifest: Manifest) -> None:
-        """Raises Damaged when a shard is not there with its size: as far as a listing can tell."""
+        """Raise Damaged if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
         listed = {
             entry.key: entry.size_bytes for entry in self._store.list(self._key("steps", f"{manifest.checkpoint}/"))
         }
@@ -161,28 +160,29 @@ class RunStore:
             if listed[key] != shard.size_bytes:
                 raise Damaged(f"rank-{shard.rank:05d} has {listed[key]} bytes instead of {shard.size_bytes}")
 
-    # --- writing --------------------------------------------------------------------------------------------------
+    # --- Writing ---
 
     def put_shard(self, record: ShardRecord, body: io.IOBase) -> None:
-        """The shard, then its record. Writing it again is harmless: the identity is in the key."""
+        """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
         key = self._shard_key(record.checkpoint, record.rank)
         try:
             self._store.upload(key, body)
-        except Unreachable:  # perhaps it is there, and only the answer was lost
+        except Unreachable:  # The upload may have succeeded even though its response was lost.
             if (key, record.size_bytes) not in [(found.key, found.size_bytes) for found in self._store.list(key)]:
                 raise
         patiently(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
 
     def put_evidence(self, name: str, data: bytes) -> str:
-        """Its address. What was seen of one failure in one pod; beside the checkpoints, and kept as long as they.
+        """Upload one pod's diagnostics of a failure to the run's prefix and return their S3 URI.
 
-        Tried more than once: after a hang all pods come together, and nobody sees that moment again."""
+        The upload is retried, because all pods upload together after a hang and the data cannot be collected again.
+        """
         key = self._key("evidence", name)
         self._store.upload(key, io.BytesIO(data))
         return f"s3://{self._store.bucket}/{key}"
 
     def put_profile(self, name: str, file: io.IOBase) -> str:
-        """Its address, likewise."""
+        """Upload a profiler trace to the run's prefix and return its S3 URI."""
         key = self._key("evidence", "profiles", name)
         self._store.upload(key, file)
         return f"s3://{self._store.bucket}/{key}"
@@ -211,8 +211,8 @@ class RunStore:
     def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt]) -> list[int]:
         """Write the manifest when every shard's record is there. Returns the ranks that are missing; none: it is done.
 
-        `lineage` is written down with it: an attempt that committed nothing is a link without which nobody could
-        tell later that the checkpoints of its ancestors count.
+        The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
+        the checkpoints of its ancestors.
         """
         names = {_name(entry.key) for entry in self._store.list(self._key("steps", f"{checkpoint}/"))}
         missing = [rank for rank in range(self._world_size) if f"rank-{rank:05d}.json" not in names]
@@ -236,18 +236,17 @@ class RunStore:
         try:
             record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
         except msgspec.DecodeError as error:
-            raise Damaged(f"{key} can not be read: {error}") from error
+            raise Damaged(f"{key} cannot be read: {error}") from error
         if (record.checkpoint, record.rank, record.world_size) != (checkpoint, rank, self._world_size):
             raise Damaged(f"{key} describes another shard")
         return record
 
-    # --- deleting: the manifest first, then the shards ------------------------------------------------------------
+    # --- Deleting: first the manifest, then the shards ---
 
     def retain(
         self, tip: int, lineage: Sequence[Attempt], keep: RetentionPolicy, may_delete: Callable[[], bool]
     ) -> Iterator[CheckpointId]:
-        """Delete what is on the lineage and need not be kept, and what such a deletion left that was interrupted: one, and what
-        it was, each time that the next is asked for."""
+        """Delete expired and incomplete checkpoints on the lineage. Each iteration deletes one and yields its ID."""
         attempts, manifests = merged(self.attempts(), lineage), self.checkpoints()
         left = find_incomplete(self._with_shards(), manifests, tip, attempts, keep)
         best = self._best(filter_by_lineage(manifests, tip, attempts))
@@ -256,7 +255,7 @@ class RunStore:
                 yield checkpoint
 
     def _best(self, newest_first: Sequence[CheckpointId]) -> CheckpointId | None:
-        """As the newest one knows it. Where that one never became whole, the best before it."""
+        """Return the committed checkpoint with the lowest validation loss, according to the newest manifests."""
         for checkpoint in newest_first:
             best = self.manifest(checkpoint).shards[0].best
             if best is None or best in newest_first:
@@ -266,8 +265,10 @@ class RunStore:
     def sweep(
         self, tip: int, lineage: Sequence[Attempt], before: datetime, may_delete: Callable[[], bool]
     ) -> Iterator[CheckpointId]:
-        """Likewise delete what former attempts left on dead branches, where all of it was written `before`: one that was cut off
-        may be writing still. Likewise uploads that were broken off."""
+        """Abort stale multipart uploads, then delete and yield the checkpoints of abandoned branches one at a time.
+
+        Only data written earlier than `before` is removed, because a disconnected attempt may still be uploading.
+        """
         attempts, found = merged(self.attempts(), lineage), {*self._with_shards(), *self.checkpoints()}
         for upload in self._store.unfinished(self._key("steps/")):
             checkpoint = CheckpointId.parse(upload.key.split("/")[-2])
@@ -279,7 +280,7 @@ class RunStore:
                 yield checkpoint
 
     def highest_attempt(self) -> int:
-        """Of those that have uploaded anything, whether or not it was committed."""
+        """Return the highest attempt number that has uploaded a shard, committed or not, or 0 if none has."""
         return max((checkpoint.attempt for checkpoint in self._with_shards()), default=0)
 
     def _with_shards(self) -> list[CheckpointId]:
@@ -291,7 +292,7 @@ class RunStore:
         return [*manifest, *self._store.list(self._key("steps", f"{checkpoint}/"))]
 
     def _delete(self, checkpoint: CheckpointId, may_delete: Callable[[], bool]) -> bool:
-        """False where leave was not given, or ended."""
+        """Delete a checkpoint from S3. Returns False if permission to delete is denied or revoked."""
         if not may_delete():
             return False
         self._store.delete(self._key("manifests", f"{checkpoint}.json"))
@@ -301,20 +302,20 @@ class RunStore:
         self._each(self._store.delete, keys)
         return True
 
-    # --- reading back ---------------------------------------------------------------------------------------------
+    # --- Reading ---
 
     def read_shard(self, checkpoint: CheckpointId, rank: int, wanted: Callable[[], bool] = lambda: True) -> Content:
-        """The shard for a rank of this job, whatever the world size that wrote the checkpoint.
+        """Stream the shard for a rank of this job, resharding the checkpoint if it was written at another world size.
 
-        Raises Damaged or Missing, at once or while the content is read.
+        Raises Damaged or Missing, either immediately or while the stream is read.
         """
         manifest = self.manifest(checkpoint)
         if differs := difference(manifest.contract, self._contract):
-            raise Damaged(f"it does not fit this job: {differs}")
+            raise Damaged(f"it is incompatible with this job: {differs}")
         reader = self.reader(manifest, wanted)
-        return (
-            reader.same(rank) if manifest.world_size == self._world_size else reader.resharded(rank, self._world_size)
-        )
+        if manifest.world_size == self._world_size:
+            return reader.same(rank)
+        return reader.resharded(rank, self._world_size)
 
     def reader(self, manifest: Manifest, wanted: Callable[[], bool] = lambda: True) -> ShardReader:
         return ShardReader(self._store, manifest, lambda rank: self._shard_key(manifest.checkpoint, rank), wanted)

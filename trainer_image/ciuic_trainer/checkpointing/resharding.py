@@ -1,7 +1,6 @@
-"""One rank's shard of a checkpoint that another number of ranks wrote: which bytes of which shard it is made of. Pure.
+"""Pure functions that compute which byte ranges of the saved shards form a rank's shard at another world size.
 
-Used by the agent, which reads those bytes, for the restore at another world size, and for the export: its model is the
-parameters as a single rank would hold them.
+Exporting a model is the special case of resharding its parameters to a world size of 1.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,43 +11,43 @@ from .layout import Layout, Place, places
 from .shard_format import Head, ShardIdentity, ShardLayout, TensorSpec, layout
 
 PARTITIONED = ("parameters", "exp_avg", "exp_avg_sq")
-"""Kinds of tensors of which each rank has a part: fp32, `<kind>.<number of the sub-group>`."""
+"""These fp32 tensors are partitioned across ranks. In a shard they are named `<kind>.<sub-group index>`."""
 BUFFER = "buffer."
-"""Begins the names of tensors that all ranks hold alike."""
+"""Tensors whose names start with this prefix are identical on all ranks."""
 _ELEMENT_BYTES = 4
 
 
 class Piece(NamedTuple):
     source: int | None
-    """The rank whose shard has these bytes; None: they are zero."""
+    """The rank whose saved shard contains these bytes, or None for zero padding."""
     start: int
-    """Among the data of that shard: behind its header, whose length is another in each shard."""
+    """The byte offset in the source shard, counted from the end of its variable-length header."""
     size_bytes: int
 
 
 @dataclass(frozen=True)
 class Plan:
-    """For one rank of a world that is not the one which wrote the checkpoint."""
+    """Describes how to assemble one rank's shard from a checkpoint that was written at another world size."""
 
     specs: tuple[TensorSpec, ...]
     pieces: tuple[Piece, ...]
-    """The data in order: that of the tensors in the saved shards, as in every shard."""
+    """The byte ranges to concatenate. Tensors keep the order that they have in the saved shards."""
     accounted: range
-    """Ranks whose digests this one answers for, so that those of the new world add up as those of the old one did."""
+    """The new shard inherits the digests of these saved ranks, so that the sum over all ranks stays the same."""
 
     @property
     def sources(self) -> list[int]:
-        """All ranks of which the header is needed."""
+        """Return the saved ranks whose shard headers are needed to build the new shard."""
         return sorted({piece.source for piece in self.pieces if piece.source is not None} | {*self.accounted})
 
 
 def nearest(rank: int, world_size: int, saved_world_size: int) -> int:
-    """A rank that holds some of what `rank` needs."""
+    """Return a saved rank whose partitions overlap those of `rank` at the new world size."""
     return rank * saved_world_size // world_size
 
 
 def plan(saved: Head, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> Plan:
-    """`saved` is the head of any shard of the checkpoint: all lay out their data alike."""
+    """Plan the shard of `rank` at a new world size. `saved` can be the header of any shard, since all have the same layout."""
     saved_world = saved.identity.world_size
     ours, theirs = (_by_group(saved.state["layout"], size) for size in (world_size, saved_world))
     specs: list[TensorSpec] = []
@@ -69,9 +68,9 @@ def plan(saved: Head, rank: int, world_size: int, kinds: Sequence[str] = PARTITI
 
 
 def header(made: Plan, rank: int, world_size: int, heads: Mapping[int, Head]) -> ShardLayout:
-    """The shard's beginning. `heads` has those of `made.sources`.
+    """Build the header of a resharded shard from the headers of its source shards.
 
-    Random generators are of one rank: in another world each begins anew, as at the start of an epoch.
+    Random number generator state belongs to one rank and cannot be resharded, so it is dropped.
     """
     one = next(iter(heads.values()))
     identity = ShardIdentity(checkpoint=one.identity.checkpoint, rank=rank, world_size=world_size)
@@ -91,7 +90,7 @@ def _by_group(groups: Layout, world_size: int) -> list[list[Place]]:
 
 
 def _partition(mine: Place, held: Place, rank: int, start: int) -> Iterator[Piece]:
-    """This rank's part of one parameter. `start`: of the sub-group, among the data of each shard."""
+    """Yield the byte ranges that form a rank's new partition of one parameter. `start` is the sub-group's data offset."""
     wanted = mine.real(rank)
     at = wanted.start
     while at < wanted.stop:

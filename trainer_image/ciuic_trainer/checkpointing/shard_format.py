@@ -1,8 +1,7 @@
-"""The bytes of one rank's checkpoint shard: a safetensors file, made to be written straight into a buffer.
+"""The format of one rank's checkpoint shard: a safetensors file that can be written directly into a buffer.
 
-Layout: 8 bytes little-endian length, a JSON header padded to 8 bytes, the raw tensor data. Everything that is not a
-tensor stands as JSON strings in the header's `__metadata__`: the identity of the shard, and `state`. Any safetensors
-reader opens it. The trainer writes shards, the agent only checks their identity.
+A shard consists of an 8-byte little-endian header length, a JSON header padded to a multiple of 8 bytes, and the raw tensor
+data. The shard's identity and all non-tensor state are stored as strings in the header's `__metadata__`.
 """
 
 import json
@@ -19,20 +18,20 @@ FORMAT = "ciuic-shard-1"
 _LENGTH_BYTES = 8
 _ALIGNMENT_BYTES = 8
 _MAX_HEADER_BYTES = 100_000_000
-"""The limit of the safetensors library."""
+"""The safetensors library rejects headers larger than this."""
 
 ITEM_BYTES = {
     "F64": 8, "F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "F8_E5M2": 1,
     "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U64": 8, "U32": 4, "U16": 2, "U8": 1, "BOOL": 1,
 }  # fmt: skip
-"""Element types by their safetensors names."""
+"""Maps each safetensors dtype name to its element size in bytes."""
 
 
 Stored = TypeVar("Stored", bound=msgspec.Struct)
 
 
 class ShardFormatError(ValueError):
-    """These bytes are not a shard of ours."""
+    """The data is not a valid checkpoint shard."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,14 +49,14 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     sequence_length: int
     """Tokens per sample, with `auto` resolved."""
     data_paths: tuple[str, ...]
-    """Where an export looks for the tokenizer by default. The paths are never compared, so the data may move."""
+    """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
     name: str
     dtype: str
-    """A key of ITEM_BYTES."""
+    """The safetensors name of the element type, such as `F32`."""
     shape: tuple[int, ...]
 
     @property
@@ -69,26 +68,26 @@ class TensorSpec:
 class ShardLayout:
     header: bytes
     specs: tuple[TensorSpec, ...]
-    """In the order in which their data follow the header."""
+    """The tensors, in the order in which their data follows the header."""
 
     @property
     def total_bytes(self) -> int:
         return len(self.header) + sum(spec.size_bytes for spec in self.specs)
 
     def chunks(self, data: Callable[[TensorSpec], memoryview]) -> Iterator[memoryview]:
-        """The whole shard in order. `data` is asked for one tensor at a time, so no second copy of the shard exists."""
+        """Yield the header and then each tensor. `data` is called for one tensor at a time to avoid copying the whole shard."""
         yield memoryview(self.header)
         for spec in self.specs:
             if not spec.size_bytes:
                 continue  # memoryview.cast refuses empty arrays
             view = data(spec).cast("B")
             if view.nbytes != spec.size_bytes:
-                raise ShardFormatError(f"{spec.name}: {view.nbytes} bytes given, {spec.size_bytes} announced")
+                raise ShardFormatError(f"tensor {spec.name} has {view.nbytes} bytes, expected {spec.size_bytes}")
             yield view
 
 
 def layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[str, Any]) -> ShardLayout:
-    """`state` is whatever JSON the trainer needs beside the tensors; floats survive to the last bit."""
+    """Build a shard's header and tensor order. `state` is JSON-serializable trainer state; floats are preserved exactly."""
     ordered = sorted(specs, key=lambda spec: (-ITEM_BYTES[spec.dtype], spec.name))  # keeps every tensor aligned
     if len({spec.name for spec in ordered}) != len(ordered):
         raise ShardFormatError("two tensors have the same name")
@@ -114,23 +113,23 @@ def layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[
 
 @dataclass(frozen=True)
 class Head:
-    """What a shard says of itself before its data."""
+    """The parsed header of a checkpoint shard."""
 
     identity: ShardIdentity
     state: dict[str, Any]
     specs: dict[str, TensorSpec]
-    """In the order in which their data follow."""
+    """The tensors by name, in the order in which their data follows the header."""
     offsets: dict[str, int]
-    """Of each tensor's data, from the first byte of the shard on."""
+    """The byte offset of each tensor from the start of the shard."""
     size_bytes: int
-    """Its own: the data begin there."""
+    """The size of the header, which is also the offset at which tensor data starts."""
     total_bytes: int
-    """Of the whole shard."""
+    """The size of the whole shard, including the header."""
 
 
 @dataclass(frozen=True)
 class Shard:
-    """A parsed shard. Its tensors are views into the payload: valid while the payload is."""
+    """A parsed checkpoint shard. Its tensors are views that are only valid as long as the underlying memory is."""
 
     identity: ShardIdentity
     state: dict[str, Any]
@@ -139,24 +138,24 @@ class Shard:
     _payload: memoryview
 
     def data(self, name: str) -> memoryview:
-        """The raw bytes of one tensor, for torch.frombuffer or numpy.frombuffer."""
+        """Return the raw bytes of one tensor, suitable for `torch.frombuffer` or `numpy.frombuffer`."""
         start = self._offsets[name]
         return self._payload[start : start + self.specs[name].size_bytes]
 
 
 def head(begin: memoryview) -> Head | None:
-    """Out of a shard's first bytes; None while they are not all of its header."""
+    """Parse the header from a shard's first bytes. Returns None if more bytes are needed. Raises ShardFormatError."""
     length = int.from_bytes(begin[:_LENGTH_BYTES], "little")
     start = _LENGTH_BYTES + length
     if length > _MAX_HEADER_BYTES:
-        raise ShardFormatError(f"a header of {length} bytes is none of ours")
+        raise ShardFormatError(f"the shard header of {length} bytes is too large")
     if begin.nbytes < max(start, _LENGTH_BYTES):
         return None
     try:
         entries = json.loads(bytes(begin[_LENGTH_BYTES:start]))
         metadata = entries.pop("__metadata__")
         if metadata["format"] != FORMAT:
-            raise ShardFormatError(f"format {metadata['format']!r}; this version reads {FORMAT!r}")
+            raise ShardFormatError(f"the shard has format {metadata['format']!r}; this version reads {FORMAT!r}")
         identity = ShardIdentity(
             checkpoint=CheckpointId(int(metadata["step"]), int(metadata["attempt"])),
             rank=int(metadata["rank"]),
@@ -173,9 +172,10 @@ def head(begin: memoryview) -> Head | None:
 
 
 def parse(payload: memoryview) -> Shard:
+    """Parse a complete shard without copying its tensors. Raises ShardFormatError."""
     found = head(payload)
     if found is None:
-        raise ShardFormatError(f"{payload.nbytes} bytes are less than its header")
+        raise ShardFormatError(f"the shard is truncated: it ends inside its header after {payload.nbytes} bytes")
     if found.total_bytes != payload.nbytes:
         raise ShardFormatError(f"the header describes {found.total_bytes} bytes, the shard has {payload.nbytes}")
     return Shard(found.identity, found.state, found.specs, found.offsets, payload)

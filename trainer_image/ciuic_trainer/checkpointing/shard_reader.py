@@ -1,7 +1,7 @@
-"""The shards of one committed checkpoint, read from S3 block by block, each compared with its checksum. Used by `run_store`.
+"""Streams the shards of a committed checkpoint from S3 and verifies the checksum of each block.
 
-A job of the world size that wrote the checkpoint reads its ranks' shards as they are. Another one reads of each shard the
-blocks in which something of its ranks lies; no more than one block of each is in memory.
+At the original world size, shards are read unchanged. At another world size, only the blocks that the new rank needs are
+read, and one block per source shard is cached.
 """
 
 import logging
@@ -22,12 +22,12 @@ logger = logging.getLogger(__name__)
 class Content(NamedTuple):
     size_bytes: int
     chunks: Generator[memoryview, None, None]
-    """In order; whoever got the last one has a whole and sound shard. Raises Damaged, Missing, Unreachable or Abandoned."""
+    """Yields the shard's verified bytes in order. Raises Damaged, Missing, Unreachable or Abandoned."""
 
 
 class _Block(NamedTuple):
     source: int
-    """Rank whose shard it is of."""
+    """The rank whose shard contains this block."""
     number: int
 
 
@@ -36,17 +36,17 @@ class ShardReader:
     store: Store
     manifest: Manifest
     key: Callable[[int], str]
-    """Of a rank's shard."""
+    """Returns the S3 object key of a rank's shard."""
     wanted: Callable[[], bool]
 
     def same(self, rank: int) -> Content:
-        """The shard of a rank as it was written."""
+        """Stream a rank's shard exactly as it was written."""
         record = self.manifest.shards[rank]
         blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
         return Content(record.size_bytes, (data for _, data in self._read(blocks)))
 
     def resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> Content:
-        """What a rank of another world would have written, as far as `kinds` go."""
+        """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
         any_source = nearest(rank, world_size, self.manifest.world_size)
         heads, at = self._heads([any_source])
         made = plan(heads[any_source], rank, world_size, kinds)
@@ -61,7 +61,7 @@ class ShardReader:
         return heads[rank]
 
     def _heads(self, sources: Sequence[int]) -> tuple[dict[int, Head], dict[int, tuple[int, memoryview]]]:
-        """Of some shards, and the last block that was read of each for it."""
+        """Return the headers of the given ranks' shards, and the index and data of the last block read from each."""
         heads, at = {}, {}
         for (source, number), block in self._read([_Block(source, 0) for source in sources]):
             begin = block
@@ -69,18 +69,18 @@ class ShardReader:
                 while (found := head(begin)) is None:
                     number += 1
                     if number == len(self.manifest.shards[source].crc32s):
-                        raise Damaged(f"rank-{source:05d} in S3 is no shard: it is shorter than its header")
+                        raise Damaged(f"rank-{source:05d} in S3 is not a valid shard: it is shorter than its header")
                     (block,) = (block for _, block in self._read([_Block(source, number)]))
                     begin = memoryview(bytes(begin) + bytes(block))
             except ShardFormatError as error:
-                raise Damaged(f"rank-{source:05d} in S3 is no shard: {error}") from error
+                raise Damaged(f"rank-{source:05d} in S3 is not a valid shard: {error}") from error
             heads[source], at[source] = found, (number, block)
         return heads, at
 
     def _joined(
         self, begin: bytes, pieces: Sequence[Piece], heads: Mapping[int, Head], at: dict[int, tuple[int, memoryview]]
     ) -> Generator[memoryview, None, None]:
-        """Of each shard the pieces come in the order in which they lie there: no block is read twice."""
+        """Yield the new header and then each byte range. Ranges ascend within each source shard, so no block is read twice."""
         yield memoryview(begin)
         blocks = dict.fromkeys(block for piece in pieces for block, _ in _lies(piece, heads, self.manifest))
         coming = self._read([block for block in blocks if at[block.source][0] != block.number])
@@ -98,12 +98,12 @@ class ShardReader:
         for block, part, first in zip(blocks, ranges, self.store.ranges(ranges, self.wanted), strict=True):
             data = first
             if not self._is_sound(block, data):
-                # Damage on the way is no damage in S3, and a checkpoint that is called damaged is never used again.
+                # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
                 (data,) = self.store.ranges([part], self.wanted)
                 if not self._is_sound(block, data):
                     raise Damaged(f"rank-{block.source:05d} in S3 fails its checksum")
                 logger.warning(
-                    "rank-%05d in S3 failed its checksum once and was sound when it was read again", block.source
+                    "rank-%05d in S3 failed its checksum once but was valid when downloaded again", block.source
                 )
             yield block, memoryview(data)
 
@@ -113,7 +113,7 @@ class ShardReader:
 
 
 def _lies(piece: Piece, heads: Mapping[int, Head], manifest: Manifest) -> Iterator[tuple[_Block, slice]]:
-    """In which blocks of its shard, and where there."""
+    """Yield each block of the source shard that a byte range overlaps, with the overlapping slice of that block."""
     if piece.source is None:
         return
     block_bytes = manifest.shards[piece.source].block_size_bytes

@@ -1,4 +1,4 @@
-"""Whole parameters, under the names that models have on the hub, out of what a single rank would hold. Used by `folder`."""
+"""Extracts full parameter tensors with their Hugging Face names from a checkpoint resharded to a single rank."""
 
 import math
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ class Tensor(NamedTuple):
 
 class Weights:
     def __init__(self, shard: Shard) -> None:
-        """`shard`: of rank 0 of 1, which must stay readable."""
+        """Wrap a shard of world size 1. Its memory must remain valid while this object is used."""
         self._shard = shard
         self._places = list(places(shard.state["layout"], world_size=1))
 
@@ -27,12 +27,15 @@ class Weights:
         return sum(math.prod(place.shape) for place in self._places)
 
     def each(self, dtype: torch.dtype, *, single_experts: bool) -> Iterator[Tensor]:
-        """Parameters in `dtype`, buffers as they are: one whole parameter is in memory at a time."""
+        """Yield the parameters, converted to `dtype` one at a time, and then the unconverted buffers."""
         for place in self._places:
             flat = torch.frombuffer(self._shard.data(f"parameters.{place.group}"), dtype=torch.float32)
             whole = flat[place.offset : place.offset + place.size].reshape(place.shape)
             found = whole.to(dtype, copy=True)
-            yield from _as_on_the_hub(place.parameter, found) if single_experts else [Tensor(place.parameter, found)]
+            if single_experts:
+                yield from _as_on_the_hub(place.parameter, found)
+            else:
+                yield Tensor(place.parameter, found)
         for name, spec in self._shard.specs.items():
             if name.startswith(BUFFER):
                 values = torch.frombuffer(self._shard.data(name), dtype=torch.float32)

@@ -1,8 +1,8 @@
-"""What DeepSpeed's engine.save_checkpoint wrote, as each of this trainer's ranks would hold it. Used by `importing`.
+"""Converts the files from DeepSpeed's `engine.save_checkpoint` to this trainer's shard layout.
 
-At stage 3 a rank's file has its part of each parameter, which is how this trainer's shards are laid out too. At stages 1 and 2
-it has a stretch of all parameters joined one behind the other, which may begin and end amid any of them. The files are mapped,
-not read: what is in memory at a time is one rank's part.
+At ZeRO stage 3, a rank's file holds a partition of each parameter, as our shards do. At stages 1 and 2, it holds one contiguous
+slice of all concatenated parameters, which can start or end inside a parameter. The files are memory-mapped, so only one
+rank's data is in memory at a time.
 """
 
 import math
@@ -20,7 +20,7 @@ from .errors import ExportError
 
 
 class DeepSpeedCheckpoint:
-    """Raises ExportError where files are missing or damaged, or have no weights and moments that could be taken over."""
+    """Reads a DeepSpeed ZeRO checkpoint. Raises ExportError if files are missing, damaged or lack weights or Adam moments."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -37,7 +37,7 @@ class DeepSpeedCheckpoint:
         ]
 
     def tensors(self, rank: int) -> dict[str, torch.Tensor]:
-        """Named as in a shard. All are in fp32, except buffers of whole numbers."""
+        """Return a rank's tensors under their names in a shard. All are fp32, except for integer buffers."""
         found = {}
         for number, group in enumerate(self.layout):
             size = sum(place.size for place in places([group], self.world_size))
@@ -45,8 +45,8 @@ class DeepSpeedCheckpoint:
                 part = self._saved(rank, kind, number) if self._is_stage_3 else self._cut(rank, kind, number)
                 if len(part) != size:
                     raise ExportError(
-                        f"{self._folder} has {len(part)} of rank {rank}'s {size} {kind} of group {number}; what was offloaded to"
-                        " NVMe is not in it"
+                        f"{self._folder} has {len(part)} of rank {rank}'s {size} {kind} elements in group {number};"
+                        " state that was offloaded to NVMe cannot be imported"
                     )
                 found[f"{kind}.{number}"] = part.detach().float()
         for name in self._model["buffer_names"]:
@@ -58,7 +58,7 @@ class DeepSpeedCheckpoint:
         return float(self._moments(0, 0).get("step", self.steps - self.skipped_steps))
 
     def loss_scaler(self) -> Any:
-        """None where the optimizer was one for bf16 alone."""
+        """Return the saved loss scaler, or None if the checkpoint comes from DeepSpeed's bf16 optimizer."""
         return self._optimizer(0).get("loss_scaler")
 
     @property
@@ -66,7 +66,7 @@ class DeepSpeedCheckpoint:
         return "fp32_flat_groups" in self._optimizer(0)
 
     def _saved(self, rank: int, kind: str, number: int) -> torch.Tensor:
-        """What the rank's file has of a group."""
+        """Return the flat tensor that a rank's file stores for one parameter group."""
         if kind == "parameters":
             groups = "fp32_flat_groups" if self._is_stage_3 else "single_partition_of_fp32_groups"
             found: torch.Tensor = self._optimizer(rank)[groups][number]
@@ -75,7 +75,7 @@ class DeepSpeedCheckpoint:
         return found
 
     def _cut(self, rank: int, kind: str, number: int) -> torch.Tensor:
-        """The rank's part of each parameter, out of the stretches of all ranks. Only those at the end may be shorter."""
+        """Build a rank's ZeRO-3 partitions from the stage 1 or 2 slices of all ranks. Only the last slices may be shorter."""
         group = self.layout[number]
         stretches = [self._saved(other, kind, number) for other in range(self.world_size)]
         length = len(stretches[0])
@@ -93,7 +93,7 @@ class DeepSpeedCheckpoint:
         return torch.cat(found)
 
     def _moments(self, rank: int, number: int) -> dict[str, Any]:
-        """Of a group."""
+        """Return a rank's Adam state for one parameter group. Raises ExportError if the moments are missing."""
         saved = self._optimizer(rank)
         states = saved.get("optimizer_state_dict") or saved["base_optimizer_state"]
         try:  # `elastic_checkpoint` makes it a list
@@ -102,8 +102,8 @@ class DeepSpeedCheckpoint:
             found = {}
         if not found.keys() >= {*PARTITIONED[1:]}:
             raise ExportError(
-                f"{self._folder} has {', '.join(found) or 'nothing'} of its optimizer; only an Adam that has made a step can be"
-                " taken over"
+                f"the optimizer state in {self._folder} has {', '.join(found) or 'no entries'}; only an Adam optimizer"
+                " that has taken a step can be imported"
             )
         return found
 
@@ -113,18 +113,18 @@ class DeepSpeedCheckpoint:
         return found
 
     def _load_one(self, *names: str) -> dict[str, Any]:
-        """Of these files the one that is there."""
+        """Load a file that has one of several possible names. Raises ExportError unless exactly one of them exists."""
         there = [self._folder / name for name in names if (self._folder / name).exists()]
         if not there:
             raise ExportError(
-                f"{self._folder} has no {' or '.join(names)}; this is no whole ZeRO checkpoint of DeepSpeed"
+                f"{self._folder} has no {' or '.join(names)}; it is not a complete DeepSpeed ZeRO checkpoint"
             )
         if len(there) > 1:
             raise ExportError(
-                f"{there[0]} and {there[1].name} are of two runs; take away those of the one that is not meant"
+                f"{there[0]} and {there[1].name} come from different runs; remove the files of the run you do not want"
             )
         try:
             loaded: dict[str, Any] = torch.load(there[0], map_location="cpu", weights_only=False, mmap=True)
         except (OSError, RuntimeError, EOFError, ImportError, AttributeError, pickle.UnpicklingError) as error:
-            raise ExportError(f"{there[0]} can not be read: {error}") from error
+            raise ExportError(f"{there[0]} cannot be read: {error}") from error
         return loaded

@@ -1,4 +1,4 @@
-"""Which checkpoint is exported, and its parameters from S3 in one file, without the optimizer's moments. Used by __main__."""
+"""Selects the checkpoint to export and downloads its parameters, without optimizer state, into one file."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -16,24 +16,24 @@ from .errors import ExportError
 
 
 def chosen(run: RunStore, wanted: CheckpointId | None) -> Manifest:
-    """Of the asked checkpoint, else of the newest that the newest attempt could go on from."""
+    """Return the manifest of the requested checkpoint, or by default of the newest one on the current lineage."""
     found = run.checkpoints()
     if wanted is not None and wanted not in found:
         there = ", ".join(str(checkpoint) for checkpoint in sorted(found, reverse=True)) or "none"
-        raise ExportError(f"checkpoint {wanted} is not there; the run has {there}")
+        raise ExportError(f"checkpoint {wanted} does not exist; the run has {there}")
     if wanted is None:
         attempts = run.attempts()
         tip = max((attempt.attempt for attempt in attempts), default=0)
         wanted = next(iter(filter_by_lineage(found, tip, attempts)), None)
     if wanted is None:
         raise ExportError(
-            "there is no checkpoint below this path, which is <checkpoint.path>/<namespace>/<job>, or"
+            "there is no checkpoint under this path; expected <checkpoint.path>/<namespace>/<job> or"
             " <checkpoint.path>/<checkpoint.run>"
         )
     try:
         return run.manifest(wanted)
     except (Damaged, Missing) as error:
-        raise ExportError(f"checkpoint {wanted} can not be used: {error}; choose another with --checkpoint") from error
+        raise ExportError(f"checkpoint {wanted} cannot be used: {error}; choose another with --checkpoint") from error
 
 
 def read_run_metadata(run: RunStore, manifest: Manifest) -> RunMetadata:
@@ -42,17 +42,17 @@ def read_run_metadata(run: RunStore, manifest: Manifest) -> RunMetadata:
         return convert_strictly(run.reader(manifest).read_header(0).state.get("run"), RunMetadata)
     except (Damaged, Missing, msgspec.ValidationError) as error:
         raise ExportError(
-            f"checkpoint {manifest.checkpoint} can not be used: {error}; choose another with --checkpoint"
+            f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
         ) from error
 
 
 def download(run: RunStore, manifest: Manifest, file: Path, bar: Callable[[int], "tqdm[None]"]) -> None:
-    """Parameters and buffers as a single rank's shard would have them. Raises ExportError."""
+    """Download all parameters and buffers into `file` as a shard of world size 1. Raises ExportError."""
     try:
         size_bytes, chunks = run.reader(manifest).resharded(rank=0, world_size=1, kinds=["parameters"])
         with file.open("wb") as out, bar(size_bytes) as told:
             for chunk in chunks:
                 told.update(out.write(chunk))
     except (Damaged, Missing) as error:
-        sentence = f"checkpoint {manifest.checkpoint} can not be used: {error}; choose another with --checkpoint"
+        sentence = f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
         raise ExportError(sentence) from error

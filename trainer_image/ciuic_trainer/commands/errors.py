@@ -1,5 +1,5 @@
-"""What ends an export with one sentence. Caught in __main__ only."""
+"""The error type of the import and export commands."""
 
 
 class ExportError(Exception):
-    """The sentence names what is wrong and what to change."""
+    """An import or export failed. The message tells the user what is wrong and how to fix it."""

@@ -1,7 +1,7 @@
-"""`ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB FOLDER`: a checkpoint as a model that others can load.
+"""Export a checkpoint as a Hugging Face model: `ciuic-export s3://BUCKET/PATH/NAMESPACE/JOB DIRECTORY`.
 
-Reads a run's newest checkpoint, or the one that is named, and writes FOLDER for transformers' from_pretrained. Needs no
-accelerator, a disk that has 4 bytes for each parameter beside the result, and memory for the largest parameter.
+Reads the run's newest checkpoint by default and writes a directory that `from_pretrained` can load. No accelerator is needed.
+The export needs 4 bytes of temporary disk space per parameter, and enough memory for the largest parameter.
 Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 """
 
@@ -34,7 +34,7 @@ DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Of the command, when none are given."""
+    """Run `ciuic-export` with the given arguments, or with `sys.argv` by default."""
     options = _options(arguments)
     try:
         export(options)
@@ -43,10 +43,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def export(options: argparse.Namespace) -> None:
-    """Raises ExportError and StoreError; what was begun is removed then."""
-    folder: Path = options.folder
+    """Export a checkpoint. On failure, removes the partial output and raises ExportError or StoreError."""
+    folder: Path = options.directory
     if folder.exists():
-        raise ExportError(f"{folder} exists; name a folder that does not")
+        raise ExportError(f"{folder} already exists; specify a new directory")
     run = open_run(options, world_size=1, contract="")
     manifest = chosen(run, options.checkpoint)
     model = read_model(manifest)
@@ -54,9 +54,9 @@ def export(options: argparse.Namespace) -> None:
     folder.parent.mkdir(parents=True, exist_ok=True)
     made = Path(tempfile.mkdtemp(prefix=f".{folder.name}-", dir=folder.parent))
     try:
-        end_token = (
-            None if options.no_tokenizer else write_tokenizer(made, options.data or Path(metadata.data_paths[0]))
-        )
+        end_token = None
+        if not options.no_tokenizer:
+            end_token = write_tokenizer(made, options.data or Path(metadata.data_paths[0]))
         with tempfile.TemporaryDirectory(dir=made) as scratch:
             file = Path(scratch) / "parameters"
             download(run, manifest, file, lambda size_bytes: _bar("download", size_bytes))
@@ -128,7 +128,7 @@ def _bar(what: str, size_bytes: int) -> "tqdm[None]":
 def _checkpoint(text: str) -> CheckpointId:
     checkpoint = CheckpointId.parse(text)
     if checkpoint is None:
-        raise argparse.ArgumentTypeError(f"{text!r} names no checkpoint; write STEP.aATTEMPT, as in 1000.a1")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a checkpoint ID; use STEP.aATTEMPT, for example 1000.a1")
     return checkpoint
 
 
@@ -137,11 +137,15 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
         prog="ciuic-export", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add_run_options(parser)
-    parser.add_argument("folder", type=Path, metavar="FOLDER", help="is made; must not exist")
-    parser.add_argument("--checkpoint", type=_checkpoint, metavar="STEP.aATTEMPT", help="default: the newest")
-    parser.add_argument("--dtype", choices=DTYPES, default="bf16", help="of the weights (default: bf16)")
-    parser.add_argument("--data", type=Path, help="folder with tokenizer.json (default: the job's training.data.path)")
-    parser.add_argument("--no-tokenizer", action="store_true", help="write the model alone")
+    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory; must not exist yet")
+    parser.add_argument(
+        "--checkpoint", type=_checkpoint, metavar="STEP.aATTEMPT", help="checkpoint to export (default: newest)"
+    )
+    parser.add_argument("--dtype", choices=DTYPES, default="bf16", help="data type of the weights (default: bf16)")
+    parser.add_argument(
+        "--data", type=Path, help="directory with tokenizer.json (default: the job's training.data.path)"
+    )
+    parser.add_argument("--no-tokenizer", action="store_true", help="export the model without a tokenizer")
     return parser.parse_args(arguments)
 
 

@@ -1,4 +1,4 @@
-"""A folder that transformers, vLLM and the like load: weights as safetensors, config.json, the tokenizer. Used by __main__."""
+"""Writes a Hugging Face model directory with safetensors weights, config.json and the tokenizer."""
 
 import json
 from collections.abc import Callable, Iterable
@@ -25,7 +25,7 @@ INDEX = "model.safetensors.index.json"
 def write_weights(
     folder: Path, tensors: Iterable[Tensor], came: Callable[[int], object], max_file_bytes: int = MAX_FILE_BYTES
 ) -> int:
-    """Files of at most `max_file_bytes`, but for a tensor that is larger alone. Returns the bytes of all tensors."""
+    """Write safetensors files and return the total tensor bytes. A file only exceeds `max_file_bytes` if one tensor does."""
     files: list[list[str]] = []
     pending: dict[str, torch.Tensor] = {}
     pending_bytes = total_bytes = 0
@@ -34,7 +34,7 @@ def write_weights(
         nonlocal pending, pending_bytes
         if pending:
             save_file(pending, folder / _part(len(files)), metadata={"format": "pt"})
-            (folder / _part(len(files))).chmod(0o644)  # the library's are its maker's alone
+            (folder / _part(len(files))).chmod(0o644)  # safetensors creates files that only the owner can read
             files.append(list(pending))
         pending, pending_bytes = {}, 0
 
@@ -55,7 +55,7 @@ def _part(number: int) -> str:
 
 
 def _name(folder: Path, files: list[list[str]], total_bytes: int) -> None:
-    """How many files there are, which stands in their names, is known at the end only."""
+    """Give the weight files their final names, which include the file count, and write an index if there are several."""
     if len(files) == 1:
         (folder / _part(0)).rename(folder / "model.safetensors")
         return
@@ -69,8 +69,10 @@ def _name(folder: Path, files: list[list[str]], total_bytes: int) -> None:
 
 
 def has_single_experts(model: Model) -> bool:
-    """Whether transformers finds each expert under the names that `hub_names` gives it. Of other models, as Mixtral, it has its own
-    names in files: there the experts of a layer stay in one, as it has them in memory, which it reads too."""
+    """Return whether transformers loads this model's experts from separate `experts.N.gate_proj` style tensors.
+
+    Models with other naming schemes, such as Mixtral, are exported with fused expert tensors, which transformers also loads.
+    """
     if model.config is None:
         return True
     known = get_checkpoint_conversion_mapping(model.config.model_type) or ()
@@ -86,19 +88,19 @@ def write_config(
     config.use_cache = True
     config.bos_token_id, config.eos_token_id, config.pad_token_id = None, end_token, end_token
     if isinstance(config, DeepseekV3Config):
-        # transformers does without them. vLLM would do without the routers' biases.
+        # transformers ignores these fields, but without them vLLM would ignore the router biases.
         config.topk_method, config.scoring_func = "noaux_tc", "sigmoid"
     config.save_pretrained(folder)
 
 
 def write_tokenizer(folder: Path, data: Path) -> int:
-    """Of the data that the model was trained on. Returns the token that stands between documents."""
+    """Export the tokenizer of the training data and return the ID of the end-of-document token."""
     try:
         end_token = read_manifest(data).end_token
         tokenizer = PreTrainedTokenizerFast(tokenizer_file=str(data / TOKENIZER))
     except (ConfigurationError, OSError) as error:
         raise ExportError(
-            f"the tokenizer can not be read: {error}; name its folder with --data, or --no-tokenizer"
+            f"the tokenizer cannot be read: {error}; specify its directory with --data, or pass --no-tokenizer"
         ) from error
     tokenizer.eos_token = tokenizer.convert_ids_to_tokens(end_token)
     tokenizer.save_pretrained(folder)

@@ -1,8 +1,8 @@
-"""`ciuic-import FOLDER JOB.yaml s3://BUCKET/PATH/NAMESPACE/JOB`: a DeepSpeed ZeRO checkpoint as the start of a run.
+"""Start a run from a DeepSpeed ZeRO checkpoint: `ciuic-import DIRECTORY JOB.yaml s3://BUCKET/PATH/NAMESPACE/JOB`.
 
-FOLDER is what engine.save_checkpoint wrote; JOB.yaml is the DeepSeekJob that is to go on from it, with any number of
-ranks. Weights, moments, buffers and the number of steps are taken over; the data is read from its beginning. The files
-are pickles, which can run code when they are read: import only what you trust. One rank's part is in memory at a time.
+DIRECTORY is the output of `engine.save_checkpoint`. JOB.yaml is the DeepSeekJob that will resume from it, at any world size.
+Weights, optimizer moments, buffers and the step count are imported, one rank at a time. Training data restarts from its
+beginning. The files are pickles, which can run code when loaded: only import checkpoints that you trust.
 """
 
 import argparse
@@ -47,12 +47,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="ciuic-import", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("folder", type=Path, metavar="FOLDER", help="with `latest` and a folder for each tag")
+    parser.add_argument(
+        "directory", type=Path, metavar="DIRECTORY", help="contains `latest` and a subdirectory per tag"
+    )
     parser.add_argument("job", type=Path, metavar="JOB.yaml")
     add_run_options(parser)
-    parser.add_argument("--tag", help="default: what `latest` names")
+    parser.add_argument("--tag", help="checkpoint tag to import (default: the tag in the file `latest`)")
     parser.add_argument(
-        "--data", type=Path, action="append", help="where the job's data lies here, if elsewhere; once for each source"
+        "--data", type=Path, action="append", help="local directory of the job's data; repeat for each source"
     )
     options = parser.parse_args(arguments)
     try:
@@ -60,20 +62,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except (ExportError, StoreError, TrainerError) as error:
         sys.exit(f"error: {error}")
     print(
-        f"{options.run}: checkpoint {checkpoint}, of {world_size} ranks; apply {options.job} and it goes on from there"
+        f"Imported checkpoint {checkpoint} of {world_size} ranks to {options.run}. Apply {options.job} to resume from it."
     )
 
 
 def take_over(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     training = _training(options.job)
     if training.sequence_length == "auto":
-        raise ExportError("training.sequenceLength is auto, and the checkpoint does not say it; write it as a number")
+        raise ExportError("training.sequenceLength is auto, but the checkpoint does not record it; set it to a number")
     paths = [source.path for source in training.data.all_sources()]
-    if not options.data and (away := next((path for path in paths if path.startswith("s3://")), None)):
-        raise ExportError(f"the job's data is in {away}; give --data, a folder here with the manifest.json from there")
+    remote_paths = [path for path in paths if path.startswith("s3://")]
+    if remote_paths and not options.data:
+        raise ExportError(
+            f"the job's data is in {remote_paths[0]}; pass --data with a local directory that has its manifest.json"
+        )
     sources = options.data or [Path(path) for path in paths]
     data = " ".join(read_manifest(source).digest() for source in sources)
-    saved = DeepSpeedCheckpoint(_tagged(options.folder, options.tag))
+    saved = DeepSpeedCheckpoint(_tagged(options.directory, options.tag))
     _require_model(saved.layout, training)
     fits = contract(training)
     run = open_run(options, world_size=saved.world_size, contract=fits)
@@ -103,14 +108,14 @@ def _training(job: Path) -> Training:
     except OSError as error:
         raise ExportError(f"{job} cannot be read: {error.strerror}") from error
     except (ValueError, LookupError, TypeError, AttributeError, StopIteration) as error:
-        raise ExportError(f"{job} holds no DeepSeekJob with a spec.training") from error
+        raise ExportError(f"{job} contains no DeepSeekJob with a spec.training") from error
 
 
 def _tagged(folder: Path, tag: str | None) -> Path:
     try:
         return folder / (tag or (folder / "latest").read_text().strip())
     except OSError as error:
-        raise ExportError(f"{folder} has no file `latest`; name a folder inside it with --tag") from error
+        raise ExportError(f"{folder} has no file `latest`; select a subdirectory with --tag") from error
 
 
 def _require_model(groups: Layout, training: Training) -> None:
@@ -121,14 +126,14 @@ def _require_model(groups: Layout, training: Training) -> None:
     if differing := sorted(name for name in {*ours, *theirs} if ours.get(name) != theirs.get(name)):
         name = differing[0]
         raise ExportError(
-            f"training.model has another {name} ({ours.get(name, 'none')}, the checkpoint {theirs.get(name, 'none')}) and"
-            f" {len(differing) - 1} more differences; correct training.model, or import a checkpoint that has the whole model,"
-            " without tensor or expert parallelism"
+            f"{name} has shape {ours.get(name, 'none')} in training.model but {theirs.get(name, 'none')} in the checkpoint,"
+            f" and there are {len(differing) - 1} more differences; correct training.model, or import a checkpoint"
+            " that was saved without tensor or expert parallelism"
         )
 
 
 def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snapshot:
-    """What the trainer would have saved of this rank."""
+    """Convert one rank of a DeepSpeed checkpoint to a snapshot in the built-in trainer's format."""
     tensors, scaler = saved.tensors(rank), saved.loss_scaler()
     state = {
         "run": msgspec.to_builtins(metadata),

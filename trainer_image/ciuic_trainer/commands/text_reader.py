@@ -1,4 +1,4 @@
-"""Documents out of text files and JSON lines, one at a time. Used by tokenize.py."""
+"""Streams documents from plain text and JSON Lines files."""
 
 import itertools
 import json
@@ -14,9 +14,9 @@ JSON_LINES = (".jsonl", ".ndjson", ".json")
 def documents(
     files: Sequence[Path], lines: int, field: str, read: Callable[[int], object] = lambda size: None
 ) -> Iterator[str]:
-    """Of a plain text each `lines` lines are a document; of JSON lines each `field`, which is a text. Others are refused.
+    """Yield one document per `lines` lines of plain text, or the string in `field` of each JSON Lines record.
 
-    `read` is told of characters as they are read.
+    The callback receives the length of each document in characters. Raises ConfigurationError for invalid input.
     """
     for file in files:
         try:
@@ -29,7 +29,7 @@ def documents(
         except OSError as error:
             raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
         except UnicodeDecodeError as error:
-            raise ConfigurationError(f"{file} is no UTF-8 text; convert it first") from error
+            raise ConfigurationError(f"{file} is not UTF-8 text; convert it first") from error
 
 
 def _pieces(opened: TextIO, lines: int) -> Iterator[str]:
@@ -46,17 +46,17 @@ def _fields(opened: TextIO, file: Path, field: str) -> Iterator[str]:
         try:
             document = json.loads(line)[field]
         except ValueError as error:
-            raise ConfigurationError(f"{file} line {number} is no JSON: {error}") from error
+            raise ConfigurationError(f"{file} line {number} is not valid JSON: {error}") from error
         except (KeyError, TypeError):
             raise ConfigurationError(
-                f"{file} line {number} has no field {field!r}; name the one that holds the text with --field"
+                f"{file} line {number} has no field {field!r}; specify the text field with --field"
             ) from None
         if not isinstance(document, str):
-            raise ConfigurationError(f"{file} line {number}: {field!r} is no text but {type(document).__name__}")
+            raise ConfigurationError(f"{file} line {number}: {field!r} must be a string, not {type(document).__name__}")
         try:
             document.encode()
         except UnicodeEncodeError as error:
             raise ConfigurationError(
-                f"{file} line {number}: {field!r} holds half a character: {error.reason}"
+                f"{file} line {number}: {field!r} contains invalid Unicode: {error.reason}"
             ) from error
         yield document

@@ -1,9 +1,9 @@
-"""`ciuic-tokenize TEXT... FOLDER`: token shards from texts, with a tokenizer that is given or made of them.
+"""Convert text files to token shards, with an existing or newly trained tokenizer: `ciuic-tokenize TEXT... DIRECTORY`.
 
-FOLDER gets tokenizer.json, manifest.json and the shards that training.data.path wants. TEXT is UTF-8: plain, cut into
-documents of --document-lines lines, or JSON lines (.jsonl) with a document in the field --field of each. One document
-of --held-out-every is held out, so that both parts speak of the same things. The same texts and options give the same
-bytes. Texts may be larger than memory.
+Writes tokenizer.json, manifest.json and the shards to DIRECTORY, which you can then use as training.data.path. Input must be
+UTF-8. Plain text is split into documents of --document-lines lines. JSON Lines files (.jsonl) have one document per line, in
+the field --field. One in every --held-out-every documents is held out for validation, so both splits have the same
+distribution. The output is deterministic, and the input may be larger than memory.
 """
 
 import argparse
@@ -31,11 +31,11 @@ _DOCUMENTS_PER_CALL = 256
 @dataclass(frozen=True, kw_only=True)
 class Options:
     tokenizer: Path | None = None
-    """A tokenizer.json; None: one is made of the texts."""
+    """The path of an existing tokenizer.json, or None to train a tokenizer on the input."""
     vocabulary: int = 1024
-    """Tokens of a tokenizer that is made."""
+    """The vocabulary size of a newly trained tokenizer."""
     end_token: str = END_TOKEN
-    """Put behind each document."""
+    """This token is appended to each document."""
     document_lines: int = 64
     field: str = "text"
     held_out_every: int = 20
@@ -43,7 +43,7 @@ class Options:
 
 
 def tokenize(texts: Sequence[Path], folder: Path, options: Options) -> Manifest:
-    """Raises ConfigurationError. The manifest is written last: a folder without one is not finished."""
+    """Write token shards and then the manifest, which marks the dataset as complete. Raises ConfigurationError."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / MANIFEST).unlink(missing_ok=True)
     tokenizer = _given(options) if options.tokenizer is not None else _made(texts, options)
@@ -55,7 +55,7 @@ def tokenize(texts: Sequence[Path], folder: Path, options: Options) -> Manifest:
     shards = [shard for split in Split for shard in writers[split].finished()]
     if empty := [split for split in Split if not any(shard.split is split for shard in shards)]:
         raise ConfigurationError(
-            f"the {empty[0]} part is empty: there are fewer documents than --held-out-every = {options.held_out_every};"
+            f"the {empty[0]} split is empty: there are fewer documents than --held-out-every = {options.held_out_every};"
             " lower it or --document-lines"
         )
     manifest = Manifest(
@@ -75,14 +75,14 @@ def _split(number: int, options: Options) -> Split:
 
 
 def _documents(texts: Sequence[Path], options: Options, what: str) -> Iterator[str]:
-    """With a bar over the bytes of the files: characters may be fewer."""
+    """Yield the documents and show a progress bar. It counts characters against file bytes, so it may end below 100%."""
     size_bytes = sum(text.stat().st_size for text in texts if text.is_file())
     with tqdm(desc=f"{what:>9}", total=size_bytes, unit="B", unit_scale=True) as bar:
         yield from documents(texts, options.document_lines, options.field, bar.update)
 
 
 def _made(texts: Sequence[Path], options: Options) -> Tokenizer:
-    """Byte-pair encoding over the part that is trained on."""
+    """Train a byte-level BPE tokenizer on the training split."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -102,30 +102,32 @@ def _made(texts: Sequence[Path], options: Options) -> Tokenizer:
 def _given(options: Options) -> Tokenizer:
     try:
         tokenizer = Tokenizer.from_file(str(options.tokenizer))
-    except Exception as error:  # the library raises this very class
+    except Exception as error:  # The tokenizers library raises plain Exception.
         raise ConfigurationError(f"--tokenizer {options.tokenizer} cannot be used: {error}") from error
     if tokenizer.token_to_id(options.end_token) is None:
         raise ConfigurationError(
-            f"--tokenizer {options.tokenizer} has no token {options.end_token!r}; name with --end-token the one that"
-            " stands behind a document"
+            f"--tokenizer {options.tokenizer} has no token {options.end_token!r}; specify its end-of-document token"
+            " with --end-token"
         )
-    tokenizer.no_truncation()  # files of models often cut or pad, which is not for training data
+    tokenizer.no_truncation()  # Published tokenizers often truncate or pad, which would corrupt training data.
     tokenizer.no_padding()
     return tokenizer
 
 
 def _encoded(tokenizer: Tokenizer, end_token: str, texts: Iterable[str]) -> Iterator[list[int]]:
-    """The tokens of each document, without those that a tokenizer would put around it, or make of a text that names them."""
+    """Yield the token IDs of each document. No special tokens are added, and those in the text are encoded as plain text."""
     tokenizer.encode_special_tokens = True
     end = tokenizer.token_to_id(end_token)
+    # A Unigram vocabulary can still produce the end token from plain text. Spell it out character by character instead.
     letters = [token for letter in end_token if (token := tokenizer.token_to_id(letter)) is not None]
-    """In its place, where the vocabulary has the end token as a piece of text, too, as Unigram's."""
     batch: list[str] = []
 
     def encoded() -> Iterator[list[int]]:
         for encoding in tokenizer.encode_batch(batch, add_special_tokens=False):
             ids = encoding.ids
-            yield ids if end not in ids else [one for token in ids for one in (letters if token == end else (token,))]
+            if end in ids:
+                ids = [replacement for token in ids for replacement in (letters if token == end else (token,))]
+            yield ids
 
     for text in texts:
         batch.append(text)
@@ -136,7 +138,7 @@ def _encoded(tokenizer: Tokenizer, end_token: str, texts: Iterable[str]) -> Iter
 
 
 class _Writer:
-    """Shards of at least `shard_tokens` tokens, cut between documents; the last one may be shorter."""
+    """Writes shards of at least `shard_tokens` tokens, split at document boundaries. The last shard may be shorter."""
 
     def __init__(self, folder: Path, split: Split, shard_tokens: int) -> None:
         self._folder = folder
@@ -164,38 +166,42 @@ class _Writer:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Of the command, when none are given."""
+    """Run `ciuic-tokenize` with the given arguments, or with `sys.argv` by default."""
     default = Options()
     parser = argparse.ArgumentParser(
         prog="ciuic-tokenize", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("texts", type=Path, nargs="+", metavar="TEXT", help="UTF-8 text files, plain or .jsonl")
-    parser.add_argument("folder", type=Path, metavar="FOLDER", help="where the shards go")
-    parser.add_argument("--tokenizer", type=Path, metavar="FILE", help="a tokenizer.json (default: one is made)")
-    parser.add_argument("--vocabulary", type=int, default=default.vocabulary, help="of one that is made (%(default)s)")
-    parser.add_argument("--end-token", default=default.end_token, help="behind each document (%(default)s)")
+    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory")
+    parser.add_argument("--tokenizer", type=Path, metavar="FILE", help="existing tokenizer.json (default: train one)")
     parser.add_argument(
-        "--document-lines", type=int, default=default.document_lines, help="of plain text (%(default)s)"
+        "--vocabulary", type=int, default=default.vocabulary, help="vocabulary size of a new tokenizer (%(default)s)"
     )
-    parser.add_argument("--field", default=default.field, help="of JSON lines (%(default)s)")
+    parser.add_argument("--end-token", default=default.end_token, help="token appended to each document (%(default)s)")
     parser.add_argument(
-        "--held-out-every", type=int, default=default.held_out_every, help="one document of so many (%(default)s)"
+        "--document-lines", type=int, default=default.document_lines, help="lines per plain text document (%(default)s)"
     )
-    parser.add_argument("--shard-tokens", type=int, default=default.shard_tokens, help="tokens a file (%(default)s)")
+    parser.add_argument("--field", default=default.field, help="JSON Lines field that holds the text (%(default)s)")
+    parser.add_argument(
+        "--held-out-every", type=int, default=default.held_out_every, help="hold out every Nth document (%(default)s)"
+    )
+    parser.add_argument("--shard-tokens", type=int, default=default.shard_tokens, help="tokens per shard (%(default)s)")
     options = parser.parse_args(arguments)
     if options.vocabulary < _ALPHABET + 1:
-        parser.error(f"--vocabulary is {options.vocabulary} but at least {_ALPHABET + 1}: all bytes and the end token")
+        parser.error(
+            f"--vocabulary is {options.vocabulary} but must be at least {_ALPHABET + 1} (all bytes and the end token)"
+        )
     for name in ("document_lines", "held_out_every", "shard_tokens"):
         if getattr(options, name) < 1:
             parser.error(f"--{name.replace('_', '-')} is {getattr(options, name)} but must be at least 1")
-    chosen = {name: value for name, value in vars(options).items() if name not in ("texts", "folder")}
+    chosen = {name: value for name, value in vars(options).items() if name not in ("texts", "directory")}
     try:
-        manifest = tokenize(options.texts, options.folder, Options(**chosen))
+        manifest = tokenize(options.texts, options.directory, Options(**chosen))
     except ConfigurationError as error:
         sys.exit(f"error: {error}")
     for split in Split:
         print(f"{split}: {manifest.tokens(split):,} tokens")
-    print(f"training.data.path: {options.folder}, training.model.vocabSize: at least {manifest.vocabulary_size}")
+    print(f"training.data.path: {options.directory}, training.model.vocabSize: at least {manifest.vocabulary_size}")
 
 
 if __name__ == "__main__":

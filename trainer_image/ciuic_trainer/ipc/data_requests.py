@@ -1,7 +1,8 @@
-"""How a rank asks its agent for token data and weights in S3, and finds them: everything lies in one folder of the attempt.
+"""The file-based protocol with which ranks request token data and weights in S3 from their agent.
 
-A rank has no credentials. It writes what it reads now and soon, in that order, and waits until a name is there; the agent
-brings the files, checked, and keeps them for as long as somebody asks. Both sides repeat themselves: nothing is lost.
+Ranks have no S3 credentials. Each writes a list of the files it needs, most urgent first, to a shared directory and waits for
+them to appear. The agent downloads and verifies the files and keeps them while they are requested. Both sides always write
+their complete state, so a missed update does no harm.
 """
 
 import itertools
@@ -16,7 +17,7 @@ _ASKED, _PROBLEMS = "asked-", "problems"
 
 class Piece(NamedTuple):
     file: str
-    """Its key below the url."""
+    """The object key, relative to the URL of the requested file."""
     start: int
     end: int
 
@@ -27,22 +28,22 @@ class Piece(NamedTuple):
 
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     name: str
-    """Of the file in the folder, once it is there."""
+    """The name under which the downloaded file appears in the shared directory."""
     url: str
-    """`s3://bucket/key`"""
+    """The location to download from, in the form `s3://bucket/key`."""
     size_bytes: int | None = None
     crc32: int | None = None
-    """Both None: a small file whose content is not known before. It is read anew for each attempt."""
+    """The expected checksum. Small files of unknown size and checksum are downloaded again for each attempt."""
     pieces: tuple[Piece, ...] = ()
-    """Instead of one object: these bytes of objects below `url`, one behind the other."""
+    """If set, the file is the concatenation of these byte ranges of objects under `url`."""
     optional: bool = False
-    """An empty file where there is no such object."""
+    """If true, a missing object results in an empty file instead of an error."""
 
 
 class Problem(msgspec.Struct, frozen=True):
     message: str
     lasting: bool
-    """It does not pass by itself: somebody has to act."""
+    """True if retrying the download cannot succeed until the user fixes the cause."""
 
 
 _encoder = msgspec.json.Encoder()
@@ -51,24 +52,24 @@ _problems = msgspec.json.Decoder(dict[str, Problem])
 
 
 def ask(folder: Path, asker: str, files: Iterable[DataFile]) -> None:
-    """Instead of what this asker asked for before."""
+    """Request files from the agent, replacing this requester's previous list."""
     _write(folder / f"{_ASKED}{asker}", _encoder.encode(tuple(files)))
 
 
 def asked(folder: Path) -> tuple[DataFile, ...]:
-    """By all askers, what each needs first first."""
+    """Return all requested files without duplicates, interleaved so that each requester's most urgent file comes first."""
     each = [_files.decode(path.read_bytes()) for path in sorted(folder.glob(f"{_ASKED}*"))]
     files = itertools.chain.from_iterable(itertools.zip_longest(*each))
     return tuple(dict.fromkeys(file for file in files if file is not None))
 
 
 def brought(folder: Path) -> list[Path]:
-    """What is there, asked for or not any more."""
+    """List the downloaded files, including those that are no longer requested."""
     return [path for path in folder.iterdir() if not path.name.startswith((".", _ASKED, _PROBLEMS))]
 
 
 def tell(folder: Path, problems: Mapping[str, Problem]) -> None:
-    """Which files can not be brought, by name."""
+    """Publish the current download errors to the ranks, keyed by file name."""
     _write(folder / _PROBLEMS, _encoder.encode(problems))
 
 
@@ -80,7 +81,7 @@ def problem(folder: Path, name: str) -> Problem | None:
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Whoever sees it sees it whole."""
+    """Replace a file atomically, so that readers never see partial content."""
     draft = path.with_name(f".{path.name}")
     draft.write_bytes(data)
     draft.rename(path)

@@ -1,8 +1,8 @@
-"""A rank that lets itself be hurt on purpose, where the chart allows it. Asked by `ciuic_trainer.chaos` in the same pod.
+"""Injects faults into ranks for testing, if the chart allows it.
 
-The agent writes into a file which process the rank is: what befalls it from outside needs no more. The rank listens for
-a signal, says so with a second file, and reads from a third one what is wanted when the signal comes. It happens where the
-rank's own code is at that moment, as a mistake of its own would.
+The agent writes each rank's PID to a file, which is enough for faults that are plain signals. For other faults, the rank
+installs a signal handler and creates a marker file. The handler reads the fault type from a request file and runs it in the
+middle of the rank's own code, like a real bug.
 """
 
 import ctypes
@@ -34,7 +34,7 @@ with contextlib.suppress(ProcessLookupError):
         os.kill(rank, signal.SIGCONT)
         time.sleep(0.001)
 """
-"""A process of its own holds up whatever the rank does, native code too, and each step: they take longer than that."""
+"""This script slows a rank down by stopping it for 4 of every 5 ms. As a separate process, it also delays native code."""
 FROM_OUTSIDE = {
     Chaos.KILL: signal.SIGKILL,
     Chaos.SEGFAULT: signal.SIGSEGV,
@@ -43,26 +43,26 @@ FROM_OUTSIDE = {
 
 
 def file_of(attempt: Path, rank: int) -> Path:
-    """In the agent's folder of an attempt."""
+    """Return the path of a rank's PID file in the agent's directory for an attempt."""
     return attempt / f"chaos-{rank:05d}"
 
 
 class ChaosError(RuntimeError):
-    """What `error` raises in a rank."""
+    """The exception that an injected fault raises inside a rank."""
 
 
 class NotArmedError(RuntimeError):
-    """No such rank in this pod lets itself be hurt."""
+    """The fault cannot be injected, for example because the rank is not running in this pod."""
 
 
 def announce(environ: Mapping[str, str], pid: int | None) -> None:
-    """The agent's side: the rank with this environment is this process."""
+    """Write a rank's PID file if its environment enables fault injection."""
     if ENV in environ and pid is not None:
         Path(environ[ENV]).write_text(str(pid))
 
 
 def arm(environ: Mapping[str, str]) -> None:
-    """From now on this process can be asked; not where the agent has named no file."""
+    """Install the signal handler that runs injected faults, if fault injection is enabled for this process."""
     if ENV not in environ:
         return
     file = Path(environ[ENV])
@@ -71,7 +71,7 @@ def arm(environ: Mapping[str, str]) -> None:
 
 
 def inflict(file: Path, what: Chaos) -> int:
-    """Hurts the rank of this file; its process id. Raises NotArmedError, of a rank that never arms after some seconds."""
+    """Inject a fault into the rank that a PID file identifies, and return the PID. Raises NotArmedError on failure."""
     if what is Chaos.MEMORY and cgroup_memory.look().limit_bytes is None:
         raise NotArmedError("its whole node would run out of memory; set limits.memory of the trainer container")
     try:
@@ -83,17 +83,17 @@ def inflict(file: Path, what: Chaos) -> int:
             _wanted(file).write_text(what)
             os.kill(pid, SIGNAL)
     except (FileNotFoundError, ProcessLookupError) as error:
-        raise NotArmedError("it does not run here") from error
+        raise NotArmedError("it is not running in this pod") from error
     return pid
 
 
 def _wait_for_armed(file: Path, what: Chaos) -> None:
-    """Running is told when the process is there, a moment before its first line."""
+    """Wait until the rank has installed its fault handler. The job can be reported as Running slightly before that."""
     deadline = time.monotonic() + ARMED_SECONDS
     while not _armed(file).exists():
         if time.monotonic() > deadline:
             outside = ", ".join(FROM_OUTSIDE)
-            raise NotArmedError(f"{what} needs a rank that the agent forks; {outside} need none")
+            raise NotArmedError(f"{what} needs a rank that the agent forks; only {outside} work with any rank")
         time.sleep(0.05)
 
 
@@ -106,7 +106,7 @@ def _wanted(file: Path) -> Path:
 
 
 def _raise() -> None:
-    raise ChaosError("asked for by kubectl deepseek chaos")
+    raise ChaosError("fault injected by kubectl deepseek chaos")
 
 
 def _loop() -> None:
@@ -121,7 +121,7 @@ def _take_twice() -> None:
 
 
 def _wait_with_the_interpreters_lock() -> None:
-    """For a native mutex: unlike a sleep, no signal ends that."""
+    """Deadlock on a native mutex while holding the GIL. Unlike a sleep, this cannot be interrupted by a signal."""
     library, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
     library.pthread_mutex_lock(mutex)
     library.pthread_mutex_lock(mutex)
@@ -130,7 +130,7 @@ def _wait_with_the_interpreters_lock() -> None:
 def _join_a_collective() -> None:
     torch: Any = sys.modules.get("torch")
     if torch is None or not torch.distributed.is_initialized():
-        raise ChaosError("this rank is in no process group, so it has no collective to be missed in")
+        raise ChaosError("cannot inject a mismatched collective: this rank is in no process group")
     torch.distributed.barrier()
 
 
@@ -150,7 +150,7 @@ def _take_all_memory() -> None:
 
 
 def _fill_shared_memory() -> None:
-    """With a file that nobody sees and nobody closes."""
+    """Fill /dev/shm with an unnamed file that stays open until the process exits."""
     kept, size_bytes = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
     for piece_bytes in (2**24, 2**12):
         with suppress(OSError):
@@ -160,13 +160,13 @@ def _fill_shared_memory() -> None:
 
 
 def _lose_moments() -> None:
-    """Every optimizer with a state turns them into weights."""
+    """Fill an optimizer moment with NaN, so that the next optimizer step corrupts the weights."""
     torch: Any = sys.modules.get("torch")
     optimizers = [one for one in gc.get_objects() if torch is not None and issubclass(type(one), torch.optim.Optimizer)]
     states = [value for one in optimizers for state in one.state.values() for value in state.values()]
     moments = [value for value in states if torch.is_tensor(value) and value.is_floating_point() and value.dim() > 0]
     if not moments:
-        raise ChaosError("this rank has no optimizer that has made a step")
+        raise ChaosError("cannot inject NaN: this rank has no optimizer that has taken a step")
     moments[0].fill_(float("nan"))
 
 

@@ -1,7 +1,7 @@
-"""A rank says which collectives it has called: torch keeps a record of the last ones, and a thread writes it down when asked.
+"""Collects a rank's recent collectives from the PyTorch flight recorder.
 
-The rank listens at a named pipe beside the file for its answer, the agent asks when nothing moves. Unlike stacks this needs
-the interpreter's lock: a rank that keeps it does not answer, nor does a script started by exec before it tells its progress.
+During a stall, the agent opens a named pipe, and a thread in the rank responds by writing a dump file. A rank cannot respond
+while another thread holds the GIL. A script started with exec only responds after its first call to the progress API.
 """
 
 import os
@@ -18,14 +18,13 @@ from ciuic_api.wire.messages import Collective
 
 ENV = "CIUIC_COLLECTIVES_FILE"
 NEWEST = 2
-"""Calls of each process group that are told whether or not they are over."""
+"""This many of each process group's newest collectives are reported, whether or not they have completed."""
 MOST_TOLD = 1024
-"""Of the ranks of a pod together, as reports are small. A script may make any number of groups; with tensor, expert, context and
-pipeline parallelism a rank is in some twenty."""
+"""Limits the collectives in a pod's report. With several kinds of parallelism, each rank can be in about 20 process groups."""
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """One record, as torch writes it; the rest of it is skipped."""
+    """The fields that we use from one entry of a PyTorch flight recorder dump."""
 
     process_group: tuple[str, str]
     collective_seq_id: int
@@ -38,23 +37,23 @@ class _Record(msgspec.Struct, frozen=True):
     entries: list[_Entry] = []
 
 
-# --- in the rank ------------------------------------------------------------------------------------------------------
+# --- Rank side ---
 
 
 def answer(environ: Mapping[str, str]) -> None:
-    """From now on this process can be asked; not where nobody has named a file to answer into. Again changes nothing."""
+    """Start the thread that dumps the flight recorder on request, if the environment names a dump file. This is idempotent."""
     if ENV not in environ:
         return
     try:
         os.mkfifo(_pipe(Path(environ[ENV])))
-    except FileExistsError:  # of this process, or of another that the same command has started
+    except FileExistsError:  # This process, or another one of the same rank, is already serving dumps.
         return
     threading.Thread(target=_answer_forever, args=(Path(environ[ENV]),), name="collectives", daemon=True).start()
 
 
 def _answer_forever(file: Path) -> None:
     while True:
-        with _pipe(file).open("rb"):  # until somebody asks
+        with _pipe(file).open("rb"):  # Blocks until the agent requests a dump.
             pass
         unfinished = file.with_suffix(".unfinished")
         unfinished.write_bytes(b"\n".join(_dumps()))
@@ -62,12 +61,12 @@ def _answer_forever(file: Path) -> None:
 
 
 def _dumps() -> list[bytes]:
-    """What torch has recorded, a dump for each backend of a process group: `nccl` is one called nccl2 since torch 2.15."""
+    """Return one JSON flight recorder dump for each backend in use. Since torch 2.15, the NCCL backend is named nccl2."""
     torch: Any = sys.modules.get("torch._C._distributed_c10d")
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     if torch is None or world is None:  # not imported, or only in part
         return []
-    # Of the backend before nccl2, where torch was built with NCCL.
+    # This covers the original NCCL backend, if torch was built with it.
     dumps = [torch._dump_nccl_trace_json()] if hasattr(torch, "_dump_nccl_trace_json") else []
     if not hasattr(torch, "_dump_fr_trace_json"):
         return dumps
@@ -78,18 +77,18 @@ def _dumps() -> list[bytes]:
         return [*dumps, torch._dump_fr_trace_json()]
 
 
-# --- in the agent -----------------------------------------------------------------------------------------------------
+# --- Agent side ---
 
 
 def ask(file: Path) -> None:
-    """Waits for nothing: whoever can answer has done so a moment later."""
+    """Ask a rank to dump its flight recorder to `file`, without waiting for the result."""
     file.unlink(missing_ok=True)
-    with suppress(OSError):  # nobody listens
+    with suppress(OSError):  # The rank is not listening.
         os.close(os.open(_pipe(file), os.O_WRONLY | os.O_NONBLOCK))
 
 
 def answered(file: Path) -> tuple[Collective, ...]:
-    """All that is recorded, oldest first; empty when the rank has not answered."""
+    """Return the collectives in a rank's flight recorder dump, oldest first, or nothing if there is no dump."""
     try:
         dumps = file.read_bytes().splitlines()
         entries = [entry for dump in dumps for entry in msgspec.json.decode(dump, type=_Record).entries]
@@ -109,7 +108,7 @@ def _collective(entry: _Entry) -> Collective:
 
 
 def telling(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
-    """Of each process group the first call that is not over, and the newest ones. `ranks`: how many the pod has."""
+    """Select each process group's first incomplete collective and its newest ones. The pod's `ranks` share the size limit."""
     groups: dict[str, list[Collective]] = {}
     for call in calls:
         groups.setdefault(call.group, []).append(call)

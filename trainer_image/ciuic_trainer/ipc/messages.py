@@ -1,6 +1,6 @@
-"""Datagrams from a rank to its agent over a Unix socket. Each is a hint: what is true stands in files.
+"""Notifications from a rank to its agent over a Unix datagram socket. The authoritative state is kept in files.
 
-Losing a datagram loses at most some delay, so the sender never blocks, never retries and never raises.
+A lost datagram only causes a delay, so the sender never blocks, retries or raises.
 """
 
 import socket
@@ -17,7 +17,7 @@ FATAL_ERROR_PREFIX = "rank {rank}: "
 
 
 class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):
-    """A copy was completed in the memory tier: look there now instead of at the next tick."""
+    """Notifies the agent that a snapshot is complete, so that it does not have to wait for its next poll."""
 
     rank: int
     checkpoint: CheckpointId
@@ -25,7 +25,7 @@ class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):
 
 
 class Record(msgspec.Struct, frozen=True, tag="record"):
-    """Something a person should see: a skipped step, a setting that could not be honoured."""
+    """A warning for the user, for example about a skipped step or a setting that could not be applied."""
 
     rank: int
     reason: str
@@ -33,21 +33,21 @@ class Record(msgspec.Struct, frozen=True, tag="record"):
 
 
 class RollbackAsked(msgspec.Struct, frozen=True, tag="rollback"):
-    """The rank ends now, as all ranks do. Should every one of these be lost, the attempt is repeated and asks again."""
+    """Requests a rollback just before all ranks exit. If every rank's request is lost, the next attempt repeats it."""
 
     rank: int
     rollback: Rollback
 
 
 class RestoreFailed(msgspec.Struct, frozen=True, tag="restore-failed"):
-    """The rank ends now. Should this be lost, the attempt is repeated and tells it again."""
+    """Reports a failed restore just before the rank exits. If the message is lost, the next attempt repeats it."""
 
     rank: int
     failure: RestoreFailure
 
 
 class Profiled(msgspec.Struct, frozen=True, tag="profiled"):
-    """A trace lies beside the rank's progress record."""
+    """Notifies the agent that a profiler trace was written to the directory of the rank's progress file."""
 
     rank: int
     name: str
@@ -60,7 +60,7 @@ _decode = msgspec.json.Decoder(RankMessage).decode
 
 
 class Sender:
-    """The rank's side. Any of its threads may send."""
+    """Sends messages from a rank to its agent. It is thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self._path = str(path)
@@ -68,7 +68,7 @@ class Sender:
         self._socket.setblocking(False)
 
     def send(self, message: RankMessage) -> bool:
-        """Whether the agent's socket took it. No reason to stop or to try again when it did not."""
+        """Send a message and return whether the agent's socket accepted it. A failure can safely be ignored."""
         try:
             self._socket.sendto(_encode(message), self._path)
         except OSError:
@@ -77,7 +77,7 @@ class Sender:
 
 
 def bind(path: Path) -> socket.socket:
-    """The agent's side: a non-blocking socket at `path`."""
+    """Create the non-blocking socket on which the agent receives messages from its ranks."""
     path.unlink(missing_ok=True)
     receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     receiver.setblocking(False)
@@ -86,7 +86,7 @@ def bind(path: Path) -> socket.socket:
 
 
 def decode(datagram: bytes) -> RankMessage | None:
-    """None for what is not a message of ours: any process of the pod may write to the socket."""
+    """Decode a rank's message. Returns None for invalid data, since any process in the pod can write to the socket."""
     try:
         return _decode(datagram)
     except msgspec.DecodeError:

@@ -1,7 +1,6 @@
-"""How long a rank stayed in each phase, counted by the rank itself: also of phases that are over before the agent looks.
+"""Ring buffers with the most recent durations of each phase, stored after the rank's progress record.
 
-It lies behind the rank's progress record, which `progress` writes and the agent reads. Of each phase the newest KEPT are
-there: of quick steps this is what the last minutes were like.
+The rank measures the durations itself, so that phases shorter than the agent's polling interval are included.
 """
 
 import mmap
@@ -19,7 +18,7 @@ def size_bytes(phases: int) -> int:
 
 
 def add(area: mmap.mmap, offset: int, phase: int, seconds: float) -> None:
-    """The number is there before it is counted: a reader never takes one for the other."""
+    """Append a phase duration. The count is incremented last, so that readers never see an unwritten sample."""
     start = offset + phase * _PHASE_BYTES
     (count,) = _COUNT.unpack_from(area, start)
     _SECONDS.pack_into(area, start + _COUNT.size + count % KEPT * _SECONDS.size, seconds)
@@ -27,7 +26,7 @@ def add(area: mmap.mmap, offset: int, phase: int, seconds: float) -> None:
 
 
 def read(area: mmap.mmap, offset: int, phases: int) -> Mapping[int, tuple[int, tuple[float, ...]]]:
-    """By phase: how many there were, and the newest of them in no order."""
+    """Return, for each phase index, the total sample count and the most recent durations in seconds, unordered."""
     found = {}
     for phase in range(phases):
         start = offset + phase * _PHASE_BYTES

@@ -1,9 +1,8 @@
-"""One record per rank in shared memory: where the rank is and when it last moved.
+"""A per-rank record in shared memory with the rank's phase, step and time of last progress.
 
-The trainer writes it, the agent reads it once a second. It lies in a mapped file, so a rank that holds the interpreter
-lock, hangs in a collective or was killed still shows where it stopped. Two slots are written in turn, each with a
-growing sequence and a checksum: a reader takes the newest whole one and never sees a torn record, also when the writer
-was killed in the middle of a write.
+The rank writes the record, and the agent reads it once per second. The file is memory-mapped, so it remains readable if the
+rank holds the GIL, hangs in a collective or is killed. Writes alternate between two slots, each with a sequence number and a
+checksum. Readers use the newest valid slot, so they never see a partially written record.
 """
 
 import math
@@ -23,7 +22,7 @@ from . import phase_durations
 
 _SLOT_OFFSETS_BYTES = (0, 256)
 _BODY = struct.Struct("<QQQQQIddddQQd")
-"""sequence, attempt, step, micro-step, pid, phase, moved at, loss, eval loss, tokens/s, metrics step, skipped steps, work"""
+"""A binary progress record holds a sequence number followed by the `Progress` fields, in the order that the writer packs them."""
 _CRC = struct.Struct("<I")
 
 
@@ -42,20 +41,20 @@ class Progress:
     """Completed micro-steps within the current step."""
     pid: int = 0
     moved_at_seconds: float = 0.0
-    """time.monotonic() of the last change; the same clock in all processes of a pod."""
+    """The `time.monotonic()` value at the last progress. All processes in a pod share this clock."""
     metrics_step: int = 0
-    """The step that loss and tokens/s belong to."""
+    """The step at which the loss and throughput were measured."""
     loss: float | None = None
     eval_loss: float | None = None
     tokens_per_second: float | None = None
     skipped_steps: int = 0
-    """Of the completed ones: the guards let no update be made."""
+    """The number of completed steps whose optimizer update was skipped by a numerical guard."""
     work_seconds: float = 0.0
-    """What this rank itself does in a micro-step takes so long, without its waits for others; 0: not known."""
+    """This rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
 
 
 class ProgressWriter:
-    """The trainer's side. Each call takes a few microseconds and never fails training once the file is open."""
+    """Writes a rank's progress record. Each call takes a few microseconds and does no file I/O."""
 
     def __init__(self, path: Path, attempt: int, *, phase: Phase = Phase.INIT) -> None:
         self._map = _map(path, writable=True)
@@ -74,7 +73,7 @@ class ProgressWriter:
 
     @contextmanager
     def within(self, phase: Phase) -> Iterator[None]:
-        """`phase` for the length of the block, then what it was before, whose stay goes on: it was not over."""
+        """Enter `phase` for the duration of a block. The previous phase and its timer resume afterward."""
         before, since_seconds = self._now.phase, self._stays_since_seconds
         self._write(replace(self._now, phase=phase), counts=False)
         paused_seconds = self._stays_since_seconds = self._now.moved_at_seconds
@@ -98,7 +97,7 @@ class ProgressWriter:
         tokens_per_second: float | None = None,
         skipped_steps: int = 0,
     ) -> None:
-        """`completed` optimizer steps are done."""
+        """Record the number of completed optimizer steps and, if given, the loss and throughput."""
         now = replace(self._now, step=completed, micro_step=0, skipped_steps=skipped_steps)
         if loss is not None or tokens_per_second is not None:
             now = replace(now, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
@@ -108,12 +107,15 @@ class ProgressWriter:
         self._write(replace(self._now, eval_loss=loss))
 
     def work(self, seconds: float | None) -> None:
-        """To be written with the next movement: it is none."""
+        """Set the rank's compute time per micro-step. This is not progress, so it is only published with the next update."""
         self._now = replace(self._now, work_seconds=seconds or 0.0)
 
     def _count(self, before: Progress, now: Progress) -> None:
-        """A stay is a whole phase. Of a step it is the longest time between two movements: the update comes once after
-        any number of micro-steps, and may take much longer than they do."""
+        """Record a duration sample when a phase or training step ends.
+
+        For a step, the sample is the longest interval between progress updates, because the optimizer update can take much
+        longer than a micro-step.
+        """
         moved = before.phase is Phase.STEP and (before.step, before.micro_step) != (now.step, now.micro_step)
         if not moved and now.phase is before.phase:
             return
@@ -152,14 +154,14 @@ class ProgressWriter:
 
 
 class ProgressReader:
-    """The agent's side."""
+    """Reads a rank's progress record from shared memory."""
 
     def __init__(self, path: Path) -> None:
         self._map = _map(path, writable=False)
 
     def read(self) -> Progress | None:
-        """The newest whole record, or None while the rank has not written one."""
-        for _ in range(8):  # both slots change under the reader only when it sleeps between the two copies
+        """Return the newest valid progress record, or None if the rank has not written one."""
+        for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
             slots = _slots(self._map)
             if slots:
                 return max(slots, key=lambda slot: slot[0])[1]
@@ -168,7 +170,7 @@ class ProgressReader:
         return None
 
     def stays_seconds(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
-        """How often the rank stayed in each phase, and how long of late, in no order."""
+        """Return, for each phase, the total sample count and the most recent durations in seconds, unordered."""
         found = phase_durations.read(self._map, _STAYS_OFFSET_BYTES, len(_PHASES))
         return {_PHASES[phase]: counted for phase, counted in found.items()}
 
@@ -177,7 +179,7 @@ class ProgressReader:
 
 
 def create(path: Path) -> None:
-    """An empty record, made by the agent before the rank starts. Whoever sees it sees it whole."""
+    """Atomically create an empty progress file. It must exist before the rank starts."""
     draft = path.with_name(f".{path.name}")
     draft.write_bytes(bytes(FILE_BYTES))
     draft.rename(path)
@@ -189,7 +191,7 @@ def _map(path: Path, *, writable: bool) -> mmap.mmap:
 
 
 def _slots(area: mmap.mmap) -> list[tuple[int, Progress]]:
-    """The whole records among the two slots, each with its sequence."""
+    """Return the sequence number and progress record of each slot that has a valid checksum."""
     found = []
     for offset in _SLOT_OFFSETS_BYTES:
         raw = area[offset : offset + _BODY.size + _CRC.size]
@@ -221,7 +223,7 @@ def _pack_optional(value: float | None) -> float:
 
 
 def _unpack_optional(value: float) -> float | None:
-    """NaN is a loss that must be told; only the one bit pattern that no computation yields means absent."""
+    """Decode an optional float. One reserved NaN bit pattern means None, so that a real NaN loss is still reported."""
     return None if struct.pack("<d", value) == _ABSENT_BYTES else value
 
 

@@ -1,7 +1,6 @@
-"""The environment by which the agent tells a rank what it is and where things are.
+"""The environment variables that pass a rank's identity, settings and file locations from the agent to the rank.
 
-Written by the agent (`to_environ`), read once by the trainer at its start (`RankEnv.from_environ`). The torchrun names
-are the ones an ordinary script expects; the CIUIC_ names are ours, and a script may ignore them.
+The standard torchrun variables are included. Custom scripts may ignore those that start with CIUIC_.
 """
 
 from collections.abc import Mapping
@@ -29,11 +28,11 @@ GRACE_SECONDS = "CIUIC_GRACE_SECONDS"
 DATA_FOLDER = "CIUIC_DATA_FOLDER"
 LOG_FOLDER = "CIUIC_LOG_FOLDER"
 LISTENER = "CIUIC_LISTENER"
-"""Set when the rank is started: the number that the descriptor has there."""
+"""This variable holds the file descriptor of the rendezvous socket. It is set when the rank process starts."""
 
 
 class RankEnvError(ValueError):
-    """The process was not started by the agent, or by one of another version."""
+    """A rank environment variable is missing or invalid. The process was not started by an agent of the same version."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,40 +42,40 @@ class RankEnv:
     local_rank: int
     local_world_size: int
     node_rank: int
-    """The slot."""
+    """The index of this rank's pod within the job, also called its slot."""
     master_addr: str
     master_port: int
     attempt: int
     progress_file: Path
     messages_socket: Path
     memory_tier_dir: Path
-    """Of this rank alone: `MemoryTier(env.memory_tier_dir, env.rank, env.world_size)`."""
+    """The directory that holds this rank's in-memory snapshot buffers."""
     memory_tier_bytes: int = 0
-    """Of the pod's memory, for the checkpoints of all its ranks: the volume counts into the container's limit."""
+    """The size of the snapshot volume that all ranks of the pod share. It counts toward the container's memory limit."""
     training_file: Path | None = None
-    """JSON of `spec.training` with its defaults; None for a script of the researcher's own."""
+    """The JSON file with `spec.training`, including defaults, or None for a custom script."""
     restore: CheckpointId | None = None
-    """Already verified and in the memory tier when the rank starts. None: start at step 0."""
+    """The checkpoint to restore, already verified and in the memory tier, or None to start at step 0."""
     skips: tuple[Skip, ...] = ()
-    """Samples to be left out that the checkpoint does not know of."""
+    """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
     checkpoint_every_steps: int = 0
-    """Cadence of copies that the agent uploads (`persist=True`); 0: none are made."""
+    """The number of steps between checkpoints that are uploaded to S3. 0 disables them."""
     memory_every_steps: int = 0
-    """Cadence of copies that stay in the memory tier; 0: only the ones that are uploaded."""
+    """The number of steps between snapshots that stay in memory. With 0, snapshots are only taken for upload."""
     accelerator: str = "cpu"
-    """For ciuic_api.accelerators.row_of."""
+    """Identifies the accelerator type, which determines the torch device and the communication backend."""
     contract: str = ""
     job: str = ""
-    """`<namespace>/<name>`"""
+    """The job's identity in the form `<namespace>/<name>`."""
     grace_seconds: int = 30
-    """After SIGTERM the rank has this long to write a last checkpoint and leave with protocol.STOPPED_EXIT_CODE."""
+    """After SIGTERM, the rank has this long to write a final checkpoint and exit with STOPPED_EXIT_CODE."""
     data_folder: Path | None = None
-    """Where token data from S3 is asked for and found (shared/data_files.py). None: by hand, nobody would bring it."""
+    """The directory in which the rank requests and receives token data from S3, or None when running without an agent."""
 
     listener: int | None = None
-    """Of rank 0: the descriptor of a socket that listens at the master's address already. The other ranks may be there first."""
+    """Rank 0 inherits this listening rendezvous socket, so that other ranks can connect before it is ready."""
     log_folder: Path = Path("logs")
-    """For what `training.trackers` asks for; the agent brings it to S3."""
+    """The output directory of `training.trackers`. The agent uploads its contents to S3."""
 
     def to_environ(self) -> dict[str, str]:
         env = {
@@ -125,13 +124,13 @@ class RankEnv:
             try:
                 return environ[name]
             except KeyError:
-                raise RankEnvError(f"{name} is not set: ranks are started by the agent, not by hand") from None
+                raise RankEnvError(f"{name} is not set: ranks must be started by the agent") from None
 
         def number(name: str) -> int:
             try:
                 return int(text(name))
             except ValueError:
-                raise RankEnvError(f"{name}={environ[name]!r} is not a whole number") from None
+                raise RankEnvError(f"{name}={environ[name]!r} is not an integer") from None
 
         return cls(
             rank=number("RANK"),
@@ -166,7 +165,7 @@ def _read_restore(environ: Mapping[str, str]) -> CheckpointId | None:
         return None
     checkpoint = CheckpointId.parse(environ[RESTORE])
     if checkpoint is None:
-        raise RankEnvError(f"{RESTORE}={environ[RESTORE]!r} does not name a checkpoint: expected <step>.a<attempt>")
+        raise RankEnvError(f"{RESTORE}={environ[RESTORE]!r} is not a checkpoint ID: expected <step>.a<attempt>")
     return checkpoint
 
 
@@ -174,4 +173,4 @@ def parse_skips(text: str) -> tuple[Skip, ...]:
     try:
         return msgspec.json.decode(text, type=tuple[Skip, ...])
     except msgspec.DecodeError as error:
-        raise RankEnvError(f"{SKIPS}={text!r} does not name samples to leave out: {error}") from None
+        raise RankEnvError(f"{SKIPS}={text!r} is not a valid list of samples to skip: {error}") from None

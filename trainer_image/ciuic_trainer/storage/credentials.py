@@ -1,6 +1,6 @@
-"""With which keys the agent asks S3: those of the mounted Secret, as they are now. Used by `store`.
+"""Provides the current S3 credentials from the mounted Secret.
 
-The kubelet writes them anew when the Secret changes, so keys may be rotated, or corrected, while a job trains.
+The kubelet updates the files when the Secret changes, so credentials can be rotated or corrected while a job runs.
 """
 
 import os
@@ -12,14 +12,14 @@ import botocore.session
 from botocore.credentials import CredentialProvider, Credentials, ReadOnlyCredentials
 
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV
-from ciuic_trainer.system.redaction import register_secret
+from ciuic_trainer.system.redaction import register_access_key_id, register_secret
 
 VERSION = "..data"
-"""The link that the kubelet turns to another folder, so that all keys change at once."""
+"""The kubelet switches this symlink to a new directory to update all files of a Secret atomically."""
 
 
 def session() -> boto3.session.Session:
-    """Without such a Secret the keys are those that boto3 finds: of the environment, or of the pod's account."""
+    """Create a boto3 session that uses the mounted Secret, or boto3's default credential chain if there is none."""
     core = botocore.session.get_session()
     if STORE_KEYS_ENV in os.environ:
         core.get_component("credential_provider").insert_before("env", _Mount(Path(os.environ[STORE_KEYS_ENV])))
@@ -45,7 +45,7 @@ class _Keys(Credentials):  # type: ignore[misc]
         super().__init__(*self._newest[:3], method=_Mount.METHOD)
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
-        """Called for each request. A Secret that is gone, or is changed again just now, leaves the keys as they were."""
+        """Return the current credentials for a request, or the previous ones if the Secret cannot be read right now."""
         with suppress(OSError):
             version = (self._folder / VERSION).readlink()
             if version != self._version:
@@ -60,6 +60,7 @@ def _read(folder: Path) -> ReadOnlyCredentials:
         (folder / "AWS_SECRET_ACCESS_KEY").read_text().strip(),
         token.read_text().strip() if token.exists() else None,
     )
-    for value in (keys.access_key, keys.secret_key, keys.token):
-        register_secret(value or "")
+    register_access_key_id(keys.access_key)
+    register_secret(keys.secret_key)
+    register_secret(keys.token or "")
     return keys

@@ -1,11 +1,11 @@
-"""A readable, seekable file over memory, without a copy: the upload reads parts of it as it sends them."""
+"""A seekable file object over a memory view, for uploading a snapshot without copying all of it."""
 
 import io
 from collections.abc import Callable
 
 
 class Abandoned(Exception):
-    """What is being read is not wanted any more."""
+    """The transfer was canceled because its data is no longer needed."""
 
 
 class Window(io.RawIOBase):

@@ -1,7 +1,4 @@
-"""S3, as the rest of the agent sees it: a few calls with conditional writes and a few kinds of error.
-
-Synchronous, called from worker threads.
-"""
+"""A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
 import io
 import random
@@ -35,60 +32,58 @@ from .memory_reader import Abandoned
 Result = TypeVar("Result")
 CONNECT_SECONDS, READ_SECONDS = 3, 10
 SEND_SECONDS = 20
-"""A store that is busy may take nothing of a part for so long. For urllib3 it is the time to connect as well."""
+"""Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
 CONNECT_ATTEMPTS = 2
-"""Of a part, where each takes that long."""
+"""A part upload fails after this many attempts if the connection times out."""
 JOIN_SECONDS = 300
-"""For the answer when all parts of an upload are to become one object, which takes some stores minutes. Who gives up earlier finds
-the upload gone, and sends all of it again."""
+"""The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
 PART_BYTES = 8 * 1024**2
 PARTS_AT_ONCE = 10
-"""Of each upload and download: bounds its memory. With 4 an upload had 71 % of the speed of boto3's own, which takes 10."""
+"""Limits the concurrent parts, and so the memory, of each transfer. With 4, uploads reached only 71% of the speed with 10."""
 PART_ATTEMPTS = 7
-"""Up or down. A large shard has thousands of parts, and one that fails costs all of them. When all pods of a large job come at
-once, the store may refuse every tenth."""
+"""Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
 PART_PAUSE_SECONDS = (0.5, 4.0)
-"""Between the first two attempts and, doubled each time, at most."""
+"""The initial and maximum delay of the exponential backoff between attempts to transfer a part."""
 DENIED = frozenset(
     {
         "InvalidAccessKeyId",
         "SignatureDoesNotMatch",
         "ExpiredToken",
         "InvalidToken",
-        "XAdminUserNotFound",  # of versitygw, with status 404
+        "XAdminUserNotFound",  # versitygw returns this with status 404
     }
 )
 FULL = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
 SAID_CHARACTERS = 300
 ELSEWHERE = frozenset({"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"})
 CREDENTIALS = (
-    "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName; pods take them"
+    "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName; pods reload them"
     " within two minutes"
 )
 
 
 class StoreError(Exception):
-    """Base of what a call to the store can end with."""
+    """The base class for errors from the object store."""
 
 
 class Unreachable(StoreError):
-    """No answer, or the server's own fault: worth trying again."""
+    """The object store did not respond or returned a server error. The request can be retried."""
 
 
 class Refused(StoreError):
-    """Somebody has to act: credentials, bucket, or a store without conditional writes."""
+    """The request cannot succeed until the user fixes the credentials, the bucket or the object store's configuration."""
 
 
 class Denied(Refused):
-    """Of keys that can be renewed, and clocks that can be set, while all wait."""
+    """Authentication failed because of invalid credentials or clock skew. Both can be fixed while the job waits."""
 
 
 class Missing(StoreError):
-    """No such object."""
+    """The requested object does not exist in the bucket."""
 
 
 class Exists(StoreError):
-    """A conditional write met something else than it expected."""
+    """A conditional write failed because the object already exists or has changed."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +96,7 @@ class Listed:
 
 @dataclass(frozen=True)
 class Unfinished:
-    """An upload in parts that was neither completed nor aborted. Its parts cost money, and no listing shows them."""
+    """A multipart upload that was neither completed nor aborted. Its parts are billed but do not appear in object listings."""
 
     key: str
     upload_id: str
@@ -109,15 +104,17 @@ class Unfinished:
 
 
 def pause_seconds(attempts: int) -> float | None:
-    """Until a part is tried again, after so many attempts; None: not any more."""
+    """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
     first, longest = PART_PAUSE_SECONDS
     again = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
     return again if attempts < PART_ATTEMPTS else None
 
 
 def patiently(call: Callable[[], Result], wanted: Callable[[], bool] = lambda: True) -> Result:
-    """Tries again while the store does not answer, and the answer is `wanted`: of thousands of requests one is always refused, and
-    all that was done for the others would be done again."""
+    """Run `call`, retrying with backoff while the object store is unreachable and the result is still needed.
+
+    Without retries, one throttled request would fail an operation that consists of thousands of requests.
+    """
     attempts = 1
     while True:
         try:
@@ -132,19 +129,19 @@ def patiently(call: Callable[[], Result], wanted: Callable[[], bool] = lambda: T
 
 class Store:
     def __init__(self, config: StoreConfig, field: str = "checkpoint.path") -> None:
-        """`field` of the job is where the bucket was named."""
+        """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
         self.bucket = config.bucket
         self._field = field
         self._where = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
         session = credentials.session()
-        # How long to try is decided where it is known why.
+        # botocore's retries are disabled, because only the caller knows how long retrying is useful.
         self._client = self._connected(session, config, CONNECT_SECONDS)
         self._uploader = self._connected(session, config, SEND_SECONDS)
         self._uploader.meta.events.register("needs-retry.s3", self._part_pause_seconds)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _join_patiently)
         self._uploader.meta.events.register("after-call.s3.UploadPart", self._part_answered)
         self.parts_taken = 0
-        """Of all uploads so far: a large one may go well for an hour before it is over."""
+        """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
         self._transfer = TransferConfig(
             multipart_threshold=2 * PART_BYTES, multipart_chunksize=PART_BYTES, max_concurrency=PARTS_AT_ONCE
         )
@@ -161,23 +158,30 @@ class Store:
                     retries={"total_max_attempts": 1, "mode": "standard"},
                     s3={"addressing_style": ADDRESSING[config.path_style], "payload_signing_enabled": True},
                     max_pool_connections=16,
-                    request_checksum_calculation="when_required",  # else a trailer, which many stores refuse over https
+                    request_checksum_calculation="when_required",  # many stores reject checksum trailers over HTTPS
                     response_checksum_validation="when_required",  # shards are checked against their manifest
                 ),
             )
         except (BotoCoreError, ValueError) as error:
-            raise Refused(f"checkpoint.s3 can not be used: {error}") from error
+            raise Refused(f"checkpoint.s3 cannot be used: {error}") from error
 
-    # --- small objects --------------------------------------------------------------------------------------------
+    # --- Small objects ---
 
     def get(self, key: str) -> tuple[bytes, str]:
-        """Content and ETag. Raises Missing."""
+        """Return the content and ETag of an object. Raises Missing if it does not exist."""
         answer = self._call("get_object", Key=key)
-        return self._read(answer, key), str(answer.get("ETag", ""))  # what was put there by other means may have none
+        return self._read(answer, key), str(answer.get("ETag", ""))  # Files added outside the S3 API may have no ETag.
 
     def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
-        """Returns the ETag. `new`: only where nothing is; `etag`: only over that version. Raises Exists."""
-        condition = {"IfNoneMatch": "*"} if new else {"IfMatch": etag} if etag is not None else {}
+        """Write an object and return its ETag.
+
+        Raises Exists if `new` is true and the object exists, or if `etag` is given and does not match the stored object.
+        """
+        condition = {}
+        if new:
+            condition["IfNoneMatch"] = "*"
+        elif etag is not None:
+            condition["IfMatch"] = etag
         answer = self._call("put_object", Key=key, Body=data, **condition)
         return str(answer["ETag"])
 
@@ -193,13 +197,13 @@ class Store:
         return tuple(entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in entries)
 
     def delete(self, key: str) -> None:
-        """One at a time: not every store knows the call for many."""
+        """Delete one object. Batch deletion is not used because some stores do not support it."""
         self._call("delete_object", Key=key)
 
-    # --- large objects --------------------------------------------------------------------------------------------
+    # --- Large objects ---
 
     def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
-        """In parts, each signed with its SHA-256, which the store checks. What reading `body` raises is passed on."""
+        """Upload a file in parts, each signed with a SHA-256 that the store verifies. Cancellation by `body` is propagated."""
         try:
             self._uploader.upload_fileobj(body, self.bucket, key, Config=self._transfer)
         except (ClientError, BotoCoreError, OSError) as error:
@@ -208,7 +212,7 @@ class Store:
     def _part_pause_seconds(
         self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object
     ) -> float | None:
-        """Asked by botocore after each attempt of a part. None: that is how it ended."""
+        """Handle botocore's `needs-retry` event: return the seconds to wait before retrying a part, or None to stop."""
         error = caught_exception
         if isinstance(error, ConnectTimeoutError) and attempts >= CONNECT_ATTEMPTS:
             return None
@@ -235,9 +239,9 @@ class Store:
         self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
 
     def ranges(self, parts: Sequence[tuple[str, range]], wanted: Callable[[], bool]) -> Generator[bytes]:
-        """Bytes of objects in the order asked for, read by some requests at once; fewer bytes where an object ends early.
+        """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
 
-        Raises Abandoned when they are not `wanted` any more.
+        Raises Abandoned when the data is no longer needed.
         """
         left = iter(parts)
         coming: deque[Future[bytes]] = deque()
@@ -264,13 +268,13 @@ class Store:
         except _NoSuchRange:
             return b""
 
-    # --- errors ---------------------------------------------------------------------------------------------------
+    # --- Errors ---
 
     def _read(self, answer: Any, key: str) -> bytes:
         try:
             return bytes(answer["Body"].read())
-        except (BotoCoreError, HTTPError, OSError) as error:  # botocore passes some on, as that of a damaged TLS record
-            raise Unreachable(f"{self._where} broke off while {key} was read: {error}") from error
+        except (BotoCoreError, HTTPError, OSError) as error:  # botocore does not wrap all urllib3 errors
+            raise Unreachable(f"the download of {key} from {self._where} was interrupted: {error}") from error
 
     def _call(self, name: str, **arguments: Any) -> Any:
         """Call an S3 operation, merging all pages if it is a listing. Raises StoreError."""
@@ -284,46 +288,48 @@ class Store:
     def _translated(self, error: Exception, key: str) -> StoreError:
         if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
             return Refused(
-                f"no credentials for {self._where}: set checkpoint.secretName to a Secret that has them, or, by hand,"
-                " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                f"no credentials for {self._where}: set checkpoint.secretName to a Secret that has them or, outside a job,"
+                " set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         if isinstance(error, ParamValidationError):
-            return Refused(f"{self._where} is no place for checkpoints: {error}")
+            return Refused(f"{self._where} is not a valid checkpoint location: {error}")
         if isinstance(error, SSLError) and "certificate" in str(error).lower():
             return Refused(f"the certificate of {self._where} is not trusted: {error}")
         if not isinstance(error, ClientError):
-            return Unreachable(f"{self._where} does not answer: {error}")
+            return Unreachable(f"{self._where} is unreachable: {error}")
         code = str(error.response.get("Error", {}).get("Code", ""))
         said = redact(str(error.response.get("Error", {}).get("Message") or code))[:SAID_CHARACTERS]
         status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
         if code == "NoSuchBucket":
-            return Refused(f"{self._where} does not exist: create it, or apply the job anew with another {self._field}")
-        if code == "NoSuchKey":  # 404 alone is also what a proxy says whose store is away
+            return Refused(f"{self._where} does not exist: create it, or recreate the job with another {self._field}")
+        if code == "NoSuchKey":  # A bare 404 can also come from a proxy whose backend is down.
             return Missing(f"{key} is not in {self._where}")
         if status == 416:
             return _NoSuchRange(f"{key} in {self._where} is shorter than expected")
         if status in (409, 412):
-            return Exists(f"{key} in {self._where} was written by somebody else")
+            return Exists(f"{key} in {self._where} was written by another client")
         if code in ELSEWHERE or status == 301:
             return Refused(f"{self._where} is in another region ({code or status}): set checkpoint.s3.region")
         if code == "RequestTimeTooSkewed":
-            return Denied(f"{self._where} does not accept this node's clock: set it right")
+            return Denied(
+                f"{self._where} rejected the request because this node's clock is wrong: synchronize the clock"
+            )
         if code in FULL or status == 507:
-            return Refused(f"{self._where} is full ({code or status}): make room, or raise its quota")
+            return Refused(f"{self._where} is full ({code or status}): free up space or raise its quota")
         if code == "SecondLevelDomainForbidden":
-            return Refused(f"{self._where} wants the bucket in the host's name: set checkpoint.s3.pathStyle to false")
+            return Refused(f"{self._where} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false")
         if code == "InvalidObjectState":
-            return Refused(f"{key} in {self._where} is archived: bring it back there first")
+            return Refused(f"{key} in {self._where} is archived: restore it from the archive first")
         if code == "AccessDenied":
-            return Refused(f"{self._where} denies this to the credentials ({said}): look at the policies of both")
+            return Refused(f"{self._where} denied access ({said}): check the bucket policy and the user's permissions")
         if code in DENIED or status in (401, 403):
             refusal = Denied if code in DENIED else Refused
-            return refusal(f"{self._where} refuses the credentials ({code or status}): {CREDENTIALS}")
+            return refusal(f"{self._where} rejected the credentials ({code or status}): {CREDENTIALS}")
         if status == 501 or code == "NotImplemented":
             return Refused(
-                f"{self._where} lacks what checkpoints need, mostly conditional writes ({said}): take another store"
+                f"{self._where} lacks a required feature, probably conditional writes ({said}): use another object store"
             )
-        return Unreachable(f"{self._where} answers {status} {code}" + (f": {said}" if said != code else ""))
+        return Unreachable(f"{self._where} returned {status} {code}" + (f": {said}" if said != code else ""))
 
 
 def _join_patiently(context: dict[str, Any], **_: object) -> None:
@@ -331,4 +337,4 @@ def _join_patiently(context: dict[str, Any], **_: object) -> None:
 
 
 class _NoSuchRange(StoreError):
-    """The object ends before this range."""
+    """The requested byte range starts after the end of the object."""

@@ -1,5 +1,4 @@
-"""How many CPUs this container may use: those of its node that it is not kept off, and no more than its limit. Used by the agent
-and by ranks, for the number of their threads."""
+"""Determines how many CPUs this container can use."""
 
 import math
 import os
@@ -9,9 +8,9 @@ from .cgroup_memory import ROOT, own_group
 
 
 def cpus(root: Path = ROOT) -> int:
-    """At least 1. A limit in parts of a CPU counts as the whole one."""
+    """Return the number of usable CPUs: the smaller of the CPU affinity and the cgroup limit, rounded up."""
     root, allowed = own_group(root), len(os.sched_getaffinity(0))
-    for limit in ("cpu.max", "cpu/cpu.cfs_quota_us cpu/cpu.cfs_period_us"):  # of cgroups version 2, and of 1
+    for limit in ("cpu.max", "cpu/cpu.cfs_quota_us cpu/cpu.cfs_period_us"):  # cgroup v2, then v1
         files = [root / name for name in limit.split()]
         if all(file.exists() for file in files):
             quota, period = " ".join(file.read_text().strip() for file in files).split()

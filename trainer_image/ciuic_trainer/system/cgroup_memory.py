@@ -1,41 +1,37 @@
-"""How much memory this container uses, and whether the kernel has killed processes here for want of it.
-
-What a container sees of its cgroup: version 2 in one folder, version 1 in a folder of its own. Used by the agent for
-a rank that was killed and to tell it before, by the trainer to choose and check what fits.
-"""
+"""Reads this container's memory usage, limit and out-of-memory kills from cgroup v1 or v2."""
 
 from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path("/sys/fs/cgroup")
 UNLIMITED_BYTES = 1 << 60
-"""Version 1 writes a number near 2^63 where there is no limit."""
+"""Memory limits above this value mean unlimited, which cgroup v1 reports as a number near 2^63."""
 AT_LIMIT = 0.9
-"""Share of the limit from which on the limit may have killed. The pod has the same one, and a little more in it."""
+"""An OOM kill is attributed to the memory limit if peak usage reached this fraction of it. The margin covers pod overhead."""
 
 
 @dataclass(frozen=True)
 class Memory:
     kills: int = 0
-    """Since the container began. 0 also where nothing can be read."""
+    """The number of OOM kills since the container started, or 0 if the cgroup cannot be read."""
     limit_bytes: int | None = None
     used_bytes: int = 0
-    """Without copies of files, and their names, which the kernel drops when it needs room. Memory-backed volumes count."""
+    """The memory in use, including memory-backed volumes but excluding reclaimable page cache and slab."""
     peak_bytes: int = 0
-    """The most since the container began, with copies of files. 0 where it is not known: before Linux 5.19, and with version 1."""
+    """The container's peak memory usage including page cache. It is 0 on cgroup v1 and before Linux 5.19."""
     stalled: float = 0.0
-    """Share of the last minute in which every process here waited for memory. 0 with version 1, which does not know it:
-    /proc/pressure tells of the whole node."""
+    """The fraction of the last minute in which all processes were stalled on memory (PSI). It is 0 on cgroup v1."""
 
 
 def own_group(root: Path = ROOT, groups: Path = Path("/proc/self/cgroup")) -> Path:
-    """Where this container's numbers are. A privileged one sees all groups of its node, with version 2, and its own among them."""
+    """Return this container's cgroup directory. On cgroup v2, a privileged container sees the node's whole hierarchy."""
     path = next((line[3:] for line in _read(groups).splitlines() if line.startswith("0::")), "/")
     mine = root / path.strip("/")
     return mine if (mine / "memory.events").exists() else root
 
 
 def look(root: Path = ROOT) -> Memory:
+    """Read the container's memory statistics. Returns default values if no cgroup can be read."""
     root = own_group(root)
     for events, limit, usage, statistics, peak, pressure in (
         ("memory.events", "memory.max", "memory.current", "memory.stat", "memory.peak", "memory.pressure"),
@@ -83,7 +79,7 @@ def detect_oom_kill(before: Memory, after: Memory) -> OomKill | None:
             message="out of memory on the node; set limits.memory of the trainer container in spec.podTemplate",
         )
     if 0 < after.peak_bytes < AT_LIMIT * after.limit_bytes:
-        # The kernel counts kills for want of memory on the node, too.
+        # The counter also includes kills that happened because the node ran out of memory.
         return OomKill(
             at_limit=False,
             message=f"out of memory on the node, when the container had at most {readable(after.peak_bytes)} of its"
@@ -101,14 +97,14 @@ def readable(size_bytes: int) -> str:
 
 
 def _stalled(pressure: str) -> float:
-    """Out of `full avg10=0.00 avg60=0.00 avg300=0.00 total=0`."""
+    """Return the 60-second average of a PSI line such as `full avg10=0.00 avg60=0.00 ...` as a fraction."""
     full = next((line for line in pressure.splitlines() if line.startswith("full ")), "")
     average = next((word for word in full.split() if word.startswith("avg60=")), "avg60=0")
     return float(average.removeprefix("avg60=")) / 100
 
 
 def _numbers(path: Path) -> dict[str, int]:
-    """Of a file with a name and a number in each line."""
+    """Parse a cgroup file that has a name and an integer on each line."""
     pairs = (line.split() for line in _read(path).splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2 and pair[1].isdecimal()}
 

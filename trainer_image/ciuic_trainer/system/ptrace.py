@@ -1,7 +1,7 @@
-"""Who may read a rank's stacks. Called in ranks, at their start.
+"""Allows py-spy to read a rank's stack traces.
 
-Where the node's `kernel.yama.ptrace_scope` is 1, as Ubuntu has it, only a process's ancestors may, and py-spy is none. So
-ranks say that any process of their user may: all of those in the pod are the job's.
+If `kernel.yama.ptrace_scope` is 1, as on Ubuntu, only ancestors may trace a process, and py-spy is not one. Ranks therefore
+allow tracing by any process of the same user. All such processes in the pod belong to the job.
 """
 
 import ctypes
@@ -12,7 +12,7 @@ ANY = ctypes.c_ulong(-1)
 
 
 def allow() -> None:
-    """For this process, and those that it forks, such as data loaders' workers. Fails without harm where there is no Yama."""
+    """Allow tracing of this process and its forked children, such as data loader workers. Has no effect without Yama."""
     _say()
     os.register_at_fork(after_in_child=_say)
 

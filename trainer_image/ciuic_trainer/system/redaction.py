@@ -18,6 +18,8 @@ from ciuic_api.wire.messages import Report
 MASK = "***"
 MIN_SECRET_CHARACTERS = 6
 """Shorter values are not masked. Secrets also hold settings such as `1` or `false`, which occur in ordinary text."""
+MIN_ACCESS_KEY_ID_CHARACTERS = 16
+"""Shorter S3 access key IDs are not masked. They are user names such as `deepseek`, which occur in ordinary text."""
 REPORT_TEXT_FIELDS = frozenset({"message", "advice", "cause", "fingerprint", "why", "line", "refused", "shortages"})
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
@@ -39,10 +41,20 @@ def register_secret(value: str) -> None:
             _secrets.update((quote(raw), quote(raw, safe=""), quote_plus(raw)))
 
 
+def register_access_key_id(value: str) -> None:
+    """Mask an S3 access key ID from now on, unless it is short enough to be a user name."""
+    if len(value.strip()) >= MIN_ACCESS_KEY_ID_CHARACTERS:
+        register_secret(value)
+
+
 def register_environment(environ: Mapping[str, str]) -> None:
     """Register the store credentials and all values that the operator has marked as coming from a Secret."""
     for name, value in environ.items():
-        if name in STORE_KEYS or name.startswith(REDACT_ENV_PREFIX):
+        if name not in STORE_KEYS and not name.startswith(REDACT_ENV_PREFIX):
+            continue
+        if name.endswith("AWS_ACCESS_KEY_ID"):
+            register_access_key_id(value)
+        else:
             register_secret(value)
 
 
