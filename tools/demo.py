@@ -153,8 +153,8 @@ def print_summary(local: bool) -> None:
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
     failure = status.get("lastFailure") or {}
     print_heading("Summary")
-    print(f"  The job trained to step {status['step']} of {status['totalSteps']}.")
-    print(f"  Training loss: {status['loss']}. Evaluation loss: {status['evalLoss']}.")
+    print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
+    print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
     print(f"  Failure: {failure.get('message', 'none')}.")
     print(f"  Attempt {status['attempt']} resumed from a checkpoint after {failure.get('recoveredSeconds', '?')} s.")
     print_heading("Next steps")

@@ -313,7 +313,7 @@ def lr(
 
 def _kept_in_store(cluster: Cluster, job: submitting.Json, failure: submitting.Json) -> tuple[dict[str, bytes], str]:
     """And where that is. Nothing where the store, or its keys, are for others only: the pods have the same."""
-    place = failure.get("evidence")
+    place = failure.get("diagnosticsURI")
     if not place:
         return {}, ""
     checkpoint = job["spec"].get("checkpoint") or {}

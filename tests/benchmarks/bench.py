@@ -126,7 +126,7 @@ def recoveries(job: jobs.TrainingJob, tier: str, tell: Callable[[], None]) -> li
 
 def must_have_come_from(job: jobs.TrainingJob, tier: str) -> None:
     """A recovery from another tier than is timed would be a figure of something else."""
-    restored = job.status()["restored"]
+    restored = job.status()["checkpoints"]["restored"]
     said = f"(checkpoint {restored['step']}.a{restored['attempt']}, from {tier})"
     jobs.wait_until(f"an event that says {said}", lambda: any(said in note for _, note in job.events()), job.describe)
 

@@ -25,10 +25,12 @@ def job(apply: Apply, run_name: str) -> TrainingJob:
 
 def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     """All agents speak with the operator again, and nothing was restarted."""
-    known = job.status()["highestStep"]  # what is newer, only they can have told the operator that is there now
+    known = job.status()["progress"][
+        "highestStep"
+    ]  # what is newer, only they can have told the operator that is there now
 
     def told(status: dict[str, Any]) -> bool:
-        return bool(status["highestStep"] > known and status["ready"] == "2/2")
+        return bool(status["progress"]["highestStep"] > known and status["ready"] == "2/2")
 
     status = job.wait("agents tell of newer steps", told)
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
@@ -134,7 +136,9 @@ def test_install_in_another_place(apply: Apply, run_name: str, request: pytest.F
     job.wait_state("Suspended")
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait("it trains under the new one", lambda s: s.get("state") == "Running" and s["attempt"] == 2)
-    assert status["restored"]["step"] >= said["highestStep"], "its last steps were kept on the way"
+    assert status["checkpoints"]["restored"]["step"] >= said["progress"]["highestStep"], (
+        "its last steps were kept on the way"
+    )
     assert status["ready"] == "2/2" and condition(status, "OperatorMismatch")["status"] == "False"
 
 

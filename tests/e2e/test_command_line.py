@@ -27,7 +27,9 @@ def test_following_a_rank_ends_with_the_job(apply: Apply, deepseek: Command, nam
     assert followed.stdout.splitlines() == [f"[rank 1] line {line} of 1" for line in range(5)]
     watched = deepseek("status", "talk", "-n", namespace, "--watch")
     assert "Complete" in watched.stdout.splitlines()[-1]
-    assert job.status()["step"] == 5 and job.status()["loss"] == "1.5000", "what the script told"
+    assert job.status()["progress"]["step"] == 5 and job.status()["progress"]["loss"] == "1.5000", (
+        "what the script told"
+    )
     every = deepseek("logs", "talk", "-n", namespace, "--rank", "all").stdout
     assert "[rank 0] line 4 of 0" in every and "[rank 1] line 4 of 1" in every and "[slot 1] [agent]" in every
 
@@ -115,8 +117,8 @@ def test_what_ranks_print_and_what_they_do_not(apply: Apply, deepseek: Command, 
     job.wait("a rule that only tells", lambda status: _holds(status, "LogRuleTriggered"))
     status = job.wait("attempt 3", partial(_runs_as, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
-    first, second = (entry["fingerprint"] for entry in status["ledger"])
-    assert (first, second) == ("LogRule/boom", "LogRule/beats")
+    first, second = (entry["fingerprint"] for entry in status["failureHistory"])
+    assert (first, second) == ("LogRuleTriggered/boom", "LogRuleTriggered/beats")
     assert "recurEverySeconds" in status["lastFailure"]["message"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown

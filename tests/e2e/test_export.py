@@ -62,7 +62,7 @@ def test_what_transformers_loads_is_what_was_trained(
     parameters = Training(steps=1).model.outline().parameters
     assert f"/models/tiny: checkpoint {STEPS}.a1, {parameters:,} parameters, " in log
     said = log.split("dtype torch.float32 loss ")[1].splitlines()
-    assert float(said[0]) == pytest.approx(float(uninterrupted.status["evalLoss"]), abs=2e-4)
+    assert float(said[0]) == pytest.approx(float(uninterrupted.status["progress"]["evalLoss"]), abs=2e-4)
     assert "text In the beginning God created <|endoftext|>" in log
 
 

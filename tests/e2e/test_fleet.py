@@ -22,7 +22,7 @@ while True: time.sleep(1)
 def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
     for job in fleet:
-        job.wait("the first step", lambda status: status.get("highestStep", 0) > 0)
+        job.wait("the first step", lambda status: status.get("progress", {}).get("highestStep", 0) > 0)
     attempt = 1
     while trains := [job for job in fleet if is_over(job, attempt) == "Running"]:
         # That many fail is known a second later, and the first failure that is the site's costs no wait.
@@ -44,7 +44,9 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
     )
     for job in others:
         status = job.status()
-        assert (status["reason"], status["avoided"]) == ("CorrelatedFailure", []), "they wait, and no node is blamed"
+        assert (status["reason"], status["excludedNodes"]) == ("CorrelatedFailure", []), (
+            "they wait, and no node is blamed"
+        )
 
 
 def is_over(job: TrainingJob, attempt: int) -> str:

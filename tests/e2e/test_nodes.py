@@ -87,7 +87,7 @@ def test_a_node_on_which_ranks_fail_twice_is_left(second_node: str, apply: Apply
     job.signal_ranks(0)
     status = runs(3)
     assert nodes_of(job) == {0: "node1" if nodes[0] == second_node else second_node} and job.uids() != uids
-    assert [one["node"] for one in status["avoided"]] == [nodes[0]]
+    assert [one["node"] for one in status["excludedNodes"]] == [nodes[0]]
     assert f"node {nodes[0]} had the failure before it too" in status["lastFailure"]["message"]
 
 
@@ -105,7 +105,7 @@ def test_a_lost_node_costs_one_restart(
     assert (status["lastFailure"]["reason"], status["lastFailure"]["node"]) == ("PodLost", second_node)
     status = job.wait_step(26)
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
-    assert status["restored"] == {"step": 10, "attempt": 1}, "of what is newer a half was lost"
+    assert status["checkpoints"]["restored"] == {"step": 10, "attempt": 1}, "of what is newer a half was lost"
     after = job.uids()
     assert nodes_of(job) == {lost: "node1", stays: "node1"} and after[stays] == uids[stays]
     wait_until("it is told", lambda: [reason for reason, _ in job.events()].count("Training") == 2)
@@ -152,7 +152,7 @@ def test_a_node_that_is_about_to_go_is_left_with_a_last_checkpoint(
         status = job.wait_step(26)
     finally:
         kubectl("taint", "node", leaves, f"{taint}-")
-    assert status["restored"] == {"step": 13, "attempt": 1}, "no step is lost"
+    assert status["checkpoints"]["restored"] == {"step": 13, "attempt": 1}, "no step is lost"
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
     assert nodes_of(job) == {0: "node1" if leaves == second_node else second_node}
     assert any(reason == "Draining" and taint in note for reason, note in job.events()), job.events()

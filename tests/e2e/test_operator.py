@@ -61,9 +61,9 @@ def test_an_agent_cut_off_while_the_operator_restarts(apply: Apply, operator: Op
         operator.kill()
         operator.wait()
         # A wrong restart would come as soon as the operator has heard one agent and not the other.
-        at = job.wait("one of two agents is heard", lambda s: s.get("ready") == "1/2")["highestStep"]
+        at = job.wait("one of two agents is heard", lambda s: s.get("ready") == "1/2")["progress"]["highestStep"]
         watch_the_cut(job)
-        assert job.status()["highestStep"] > at + 20, "the ranks do not need the operator"
+        assert job.status()["progress"]["highestStep"] > at + 20, "the ranks do not need the operator"
     job.wait("both are heard", lambda s: s.get("ready") == "2/2")
     status = job.status()
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == before
@@ -104,7 +104,7 @@ def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_n
     finally:
         operator.scale(1)
     hurt.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
-    well.wait("its agents are heard again", lambda s: s.get("ready") == "2/2" and s["highestStep"] > step)
+    well.wait("its agents are heard again", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
     assert well.status()["attempt"] == 1 and (well.uids(), hurt.uids()) == before
 
 

@@ -87,4 +87,4 @@ def assert_nothing_loops(job: TrainingJob) -> None:
         generation = job.get()["metadata"]["generation"]
         status = job.wait("decided anew", lambda status: status["observedGeneration"] == generation)  # noqa: B023
     assert status.get("restarts", {}).get("total", 0) == 0 and status["attempt"] <= 1
-    assert status.get("nextIncarnation", 0) in (0, 2), "no pod is created again"
+    assert status.get("internal", {}).get("nextIncarnation", 0) in (0, 2), "no pod is created again"

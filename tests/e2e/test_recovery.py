@@ -41,7 +41,7 @@ def test_s3_emptied_after_a_commit(apply: Apply, run_name: str, s3: S3, operator
         operator.scale(1)
     status = job.wait_state("Failed")
     assert status["reason"] == "CheckpointsLost", status["message"]
-    assert "step 0" in status["message"] and not status["released"]
+    assert "step 0" in status["message"] and not status["internal"]["ranksStarted"]
 
 
 def test_s3_down_while_a_rank_dies(apply: Apply, run_name: str, store_down: Callable[[], None]) -> None:
@@ -53,10 +53,10 @@ def test_s3_down_while_a_rank_dies(apply: Apply, run_name: str, store_down: Call
     held.send("SIGCONT")
     killed.reach(at + 4, "SIGKILL")
     job.wait("goes on from memory", lambda status: status.get("attempt") == 2 and status["state"] == "Running")
-    assert int(job.status()["restored"]["step"]) > at, "from memory, newer than what S3 has"
+    assert int(job.status()["checkpoints"]["restored"]["step"]) > at, "from memory, newer than what S3 has"
     store_down()
     status = job.wait_state("Complete")
-    assert status["lastCommitted"]["step"] == STEPS
+    assert status["checkpoints"]["lastCommitted"]["step"] == STEPS
 
 
 def test_applied_again_at_once(apply: Apply, run_name: str, s3: S3) -> None:
@@ -68,7 +68,7 @@ def test_applied_again_at_once(apply: Apply, run_name: str, s3: S3) -> None:
     wait_until("the object is gone", lambda: not job.get())
     apply(body)
     status = job.wait_state("Complete")
-    assert status["attempt"] == 2 and status["lineage"][-1]["restored"]["step"] >= 10
+    assert status["attempt"] == 2 and status["internal"]["lineage"][-1]["restored"]["step"] >= 10
     assert not old & set(job.uids().values()), "no dying pod is adopted"
 
 
@@ -82,7 +82,7 @@ def test_applied_again_with_all_agents_killed(apply: Apply, run_name: str) -> No
     wait_until("the object is gone", lambda: not job.get())
     apply(body)
     status = job.wait_state("Complete")
-    assert status["attempt"] == 2 and status["lineage"][-1]["restored"]["step"] >= 10
+    assert status["attempt"] == 2 and status["internal"]["lineage"][-1]["restored"]["step"] >= 10
     assert not old & set(job.uids().values()), "no dying pod is adopted"
 
 
@@ -114,10 +114,10 @@ def test_an_altered_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S
     s3.alter_shard(run_name, newest, rank=1)
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait_state("Complete")
-    assert status["restored"] == {"step": before[0], "attempt": before[1]}
+    assert status["checkpoints"]["restored"] == {"step": before[0], "attempt": before[1]}
     damage = "rank-00001 in S3 fails its checksum"
-    (passed_over,) = status["quarantined"]
-    assert (passed_over["step"], passed_over["attempt"]) == newest and damage in passed_over["why"]
+    (passed_over,) = status["checkpoints"]["quarantined"]
+    assert (passed_over["step"], passed_over["attempt"]) == newest and damage in passed_over["message"]
     assert any(reason == "RestoreFailed" and damage in note for reason, note in job.events()), job.events()
 
 
@@ -128,7 +128,7 @@ def test_a_missing_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S3
     s3.delete(*[key for key in s3.keys(run_name) if f"/steps/{newest[0]}.a{newest[1]}/rank-00001" in key])
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait_state("Complete")
-    assert status["restored"] == {"step": before[0], "attempt": before[1]}
+    assert status["checkpoints"]["restored"] == {"step": before[0], "attempt": before[1]}
     assert any("rank-00001" in note for _, note in job.events()), job.events()
 
 
@@ -159,5 +159,5 @@ def test_an_agent_that_is_killed_comes_back_with_its_copies(apply: Apply, run_na
     os.kill(job.ranks(1).agent(), Signals.SIGKILL)
     status = job.wait_state("Complete")
     assert status["lastFailure"]["reason"] == "AgentRestarted" and status["lastFailure"]["slot"] == 1
-    assert status["attempt"] == 2 and status["restored"]["step"] >= at - 2, "newer than what S3 has"
+    assert status["attempt"] == 2 and status["checkpoints"]["restored"]["step"] >= at - 2, "newer than what S3 has"
     assert job.uids() == before

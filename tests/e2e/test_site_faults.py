@@ -26,7 +26,7 @@ def newest(s3: S3, run_name: str) -> int:
 
 
 def trained_on(job: TrainingJob, uids: dict[int, str], restarts: int = 0) -> None:
-    at = int(job.status()["highestStep"])
+    at = int(job.status()["progress"]["highestStep"])
     status = job.wait_step(at + 10)
     assert (status["state"], status["restarts"]["total"], job.uids()) == ("Running", restarts, uids)
 
@@ -47,12 +47,12 @@ def test_an_api_server_that_answers_nothing_for_a_minute(apply: Apply, run_name:
 @pytest.mark.soak
 def test_a_store_that_answers_nothing_for_a_minute(apply: Apply, run_name: str) -> None:
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
-    committed = int(job.wait_committed(10)["lastCommitted"]["step"])
+    committed = int(job.wait_committed(10)["checkpoints"]["lastCommitted"]["step"])
     uids = job.uids()
     with frozen("s3"):
-        at, until = int(job.status()["highestStep"]), time.monotonic() + MINUTE
+        at, until = int(job.status()["progress"]["highestStep"]), time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["highestStep"]) > at + 20, "nobody waits for it"
+        assert int(job.status()["progress"]["highestStep"]) > at + 20, "nobody waits for it"
     job.wait_committed(committed + 50)
     trained_on(job, uids)
 
@@ -63,9 +63,13 @@ def test_a_store_that_is_slow_for_a_minute(apply: Apply, run_name: str, s3: S3) 
     job.wait_committed(10)
     uids = job.uids()
     with slow("s3"):
-        at, before, until = int(job.status()["highestStep"]), newest(s3, run_name), time.monotonic() + MINUTE
+        at, before, until = (
+            int(job.status()["progress"]["highestStep"]),
+            newest(s3, run_name),
+            time.monotonic() + MINUTE,
+        )
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["highestStep"]) > at + 20, "nobody waits for it"
+        assert int(job.status()["progress"]["highestStep"]) > at + 20, "nobody waits for it"
         assert newest(s3, run_name) > before, "and what can be is still committed"
     trained_on(job, uids)
 

@@ -92,7 +92,7 @@ def kill_rank_and_wait(victim: TrainingJob) -> None:
     victim.signal_ranks(1)
 
     def has_recovered(status: dict[str, Any]) -> bool:
-        assert "pause" not in status, status
+        assert "backoff" not in status, status
         return bool(status["attempt"] == attempt + 1 and status["state"] == "Running")
 
     victim.wait("the next attempt runs", has_recovered)
@@ -119,13 +119,13 @@ def test_hostile_tenant_cannot_disturb_another_job(
     for job in failing:
         job.signal_ranks(0)
     for job in failing:
-        job.wait("the failure is recorded", lambda status: status.get("ledger") or status.get("pause"))
+        job.wait("the failure is recorded", lambda status: status.get("failureHistory") or status.get("backoff"))
 
     # During a correlated failure the first restart is immediate; only the second would be delayed.
     for _ in range(2):
         kill_rank_and_wait(victim)
 
     assert victim.uids() == pod_uids
-    assert [entry.get("site", False) for entry in victim.status()["ledger"]] == [False, False]
-    assert hog.status()["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
+    assert [entry.get("correlated", False) for entry in victim.status()["failureHistory"]] == [False, False]
+    assert hog.status()["internal"]["nextIncarnation"] < 2 * 4096, "a refused job retries one pod, not all of them"
     assert count_restarts(operator) == operator_restarts

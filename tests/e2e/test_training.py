@@ -23,7 +23,7 @@ def test_it_learns(uninterrupted: Reference) -> None:
     assert losses[1] - losses[STEPS] > 1.0
     assert math.log(VOCABULARY) - run.evaluations[STEPS] > 1.0, "on the held-out part too"
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0
-    assert status["lastCommitted"]["step"] == STEPS
+    assert status["checkpoints"]["lastCommitted"]["step"] == STEPS
 
 
 def assert_same(interrupted: TrainingJob, clean: Run) -> Run:
@@ -55,7 +55,7 @@ def test_a_killed_rank_goes_on_from_memory(uninterrupted: Reference, apply: Appl
     assert status["attempt"] == 2 and status["restarts"] == restarts(software=1)
     assert status["lastFailure"]["reason"] == "RankKilled" and "SIGKILL" in status["lastFailure"]["message"]
     assert status["lastFailure"]["rank"] == 1 and "recoveredSeconds" in status["lastFailure"]
-    assert 0 < float(status["ettr"]) < 1, "what the recovery took is no training"
+    assert 0 < float(status["progress"]["ettr"]) < 1, "what the recovery took is no training"
     assert any(reason == "Restoring" and "from memory" in note for reason, note in job.events()), job.events()
     must_be("killed", job.all_events(), lives)
     assert_same(job, uninterrupted.run)
@@ -72,7 +72,7 @@ def test_a_deleted_pod_is_replaced(uninterrupted: Reference, apply: Apply, run_n
     hold_as_told(job, at + 3, attempt=2)
     job.go_on()
     status = job.wait_state("Complete")
-    assert status.get("lostSteps", 0) == 0, "all ranks wrote a last checkpoint before it went"
+    assert status.get("progress", {}).get("lostSteps", 0) == 0, "all ranks wrote a last checkpoint before it went"
     after = job.uids()
     assert after[0] == before[0] and after[1] != before[1]
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
@@ -112,7 +112,7 @@ def test_a_rank_that_stands_still_is_named_and_restarted(
     assert (failure["reason"], failure["rank"], failure["slot"]) == ("Hang", 1, 1), failure
     assert "stopped by a signal" in failure["message"], failure
     assert any("/evidence/a1/slot-00001" in key for key in s3.keys(run_name))
-    assert "/evidence/a1/" in failure["evidence"]
+    assert "/evidence/a1/" in failure["diagnosticsURI"]
     kept = deepseek("evidence", "tiny", "-n", namespace).stdout
     assert "2 pods told of 2 ranks" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before
@@ -145,7 +145,7 @@ def test_suspend_and_resume(
     job.wait_reason("Suspending")
     job.go_on()
     status = job.wait_state("Suspended")
-    stopped_at = status["lastCommitted"]["step"]
+    stopped_at = status["checkpoints"]["lastCommitted"]["step"]
     assert s3.manifests(run_name)[-1] == (stopped_at, 1), "a last checkpoint at the very step"
     assert 12 <= stopped_at < STEPS and job.pods() == {}
     job.patch({"training": {"steps": STEPS + 1}})

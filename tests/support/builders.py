@@ -115,8 +115,8 @@ def agent_config(**fields: Any) -> AgentConfig:
         "nodes": 1,
         "ranks_per_node": 1,
         "accelerator": "cpu",
-        "hub_url": "",
-        "hub_ca_pem": "",
+        "server_url": "",
+        "server_ca_pem": "",
     }
     return AgentConfig(**(base | fields))
 
@@ -137,9 +137,9 @@ def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool =
         "reason": "Training",
         "message": "all 2 ranks train",
         "attempt": attempt,
-        "released": ranks_started,
+        "ranks_started": ranks_started,
         "next_incarnation": 2,
-        "started_at": "2026-11-30T11:55:00Z",
+        "start_time": "2026-11-30T11:55:00Z",
         "state_since": "2026-11-30T11:56:00Z",
     }
     if ranks_started:

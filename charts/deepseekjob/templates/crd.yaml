@@ -40,17 +40,17 @@ spec:
       jsonPath: .status.restarts.total
     - name: Step
       type: integer
-      jsonPath: .status.step
+      jsonPath: .status.progress.step
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp
     - name: Loss
       type: string
-      jsonPath: .status.loss
+      jsonPath: .status.progress.loss
       priority: 1
     - name: Tokens/s
       type: integer
-      jsonPath: .status.tokensPerSecond
+      jsonPath: .status.progress.tokensPerSecond
       priority: 1
     - name: Message
       type: string
@@ -177,11 +177,11 @@ spec:
                 required:
                 - steps
                 x-kubernetes-validations:
-                - message: training.rankWeights has no effect with measureRanks; remove one of the two
-                  rule: '!has(self.rankWeights) || !self.measureRanks'
-                - message: 'training.rankWeights and measureRanks need a number above 1 as microBatchSize: each rank has at
-                    least one sample; state it, or remove them'
-                  rule: '!(has(self.rankWeights) || self.measureRanks) || (type(self.microBatchSize) == int && self.microBatchSize
+                - message: training.rankWeights has no effect with autoRankWeights; remove one of the two
+                  rule: '!has(self.rankWeights) || !self.autoRankWeights'
+                - message: 'training.rankWeights and autoRankWeights need a number above 1 as microBatchSize: each rank has
+                    at least one sample; state it, or remove them'
+                  rule: '!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int && self.microBatchSize
                     > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed) && has(self.deepspeed.train_micro_batch_size_per_gpu)
                     && self.deepspeed.train_micro_batch_size_per_gpu > 1)'
                 - message: training.microBatchSize auto divides the samples of a step, whose number must be fixed; write a
@@ -206,13 +206,13 @@ spec:
                 - message: training.linearPrecision.bf16 is for precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
                     (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
-                - message: training.balanceFactor is for DeepSeek's experts, which no other model_type of model.config has;
-                    remove it
-                  rule: '!has(self.balanceFactor) || self.balanceFactor == 0.0 || !has(self.model.config) || self.model.config.model_type
+                - message: training.auxLossCoefficient is for DeepSeek's experts, which no other model_type of model.config
+                    has; remove it
+                  rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || self.model.config.model_type
                     in [''deepseek_v2'', ''deepseek_v3'']'
                 - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and is 1 with model.config;
                     lower it
-                  rule: 'self.expertParallel <= 1 || (!has(self.model.config) && (has(self.model.routedExperts) ? self.model.routedExperts
+                  rule: 'self.expertParallel <= 1 || (!has(self.model.config) && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts
                     : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset)
                     ? self.model.preset : ''Tiny'')]) % self.expertParallel == 0)'
                 - message: 'training.expertParallel needs ZeRO stage 3: below it, every rank keeps all weights; set training.deepspeed.zero_optimization.stage
@@ -238,44 +238,44 @@ spec:
                     x-kubernetes-validations:
                     - message: training.model.config describes the whole model; remove preset and the sizes beside it, or
                         remove config
-                      rule: '!has(self.config) || !(has(self.preset) || has(self.vocabularySize) || has(self.hiddenSize) ||
-                        has(self.layers) || has(self.denseLayers) || has(self.attentionHeads) || has(self.queryRank) || has(self.keyValueRank)
-                        || has(self.queryRopeSize) || has(self.queryNopeSize) || has(self.valueSize) || has(self.denseSize)
-                        || has(self.expertSize) || has(self.routedExperts) || has(self.sharedExperts) || has(self.expertsPerToken)
-                        || has(self.expertGroups) || has(self.topGroups) || has(self.routing) || has(self.routedScale))'
+                      rule: '!has(self.config) || !(has(self.preset) || has(self.vocabSize) || has(self.hiddenSize) || has(self.numHiddenLayers)
+                        || has(self.firstKDenseReplace) || has(self.numAttentionHeads) || has(self.qLoraRank) || has(self.kvLoraRank)
+                        || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
+                        || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
+                        || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
                     - message: 'training.model.parameters must be given with config, and only with it: presets are counted;
                         add or remove it'
                       rule: has(self.config) == has(self.parameters)
-                    - message: training.model.routedExperts must be a multiple of expertGroups; change one of the two
-                      rule: '(has(self.routedExperts) ? self.routedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
-                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) % (has(self.expertGroups)
-                        ? self.expertGroups : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'':
-                        8}[(has(self.preset) ? self.preset : ''Tiny'')]) == 0'
-                    - message: training.model.topGroups must not exceed expertGroups; lower topGroups
-                      rule: '(has(self.topGroups) ? self.topGroups : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'':
-                        3, ''DeepSeek-V3'': 4}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.expertGroups) ?
-                        self.expertGroups : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')])'
-                    - message: training.model.expertsPerToken must fit into the experts of topGroups groups; lower expertsPerToken
-                      rule: '(has(self.expertsPerToken) ? self.expertsPerToken : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 6, ''DeepSeek-V2'':
-                        6, ''DeepSeek-V3'': 8}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.expertGroups) ? self.expertGroups
+                    - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
+                      rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
+                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) % (has(self.nGroup) ? self.nGroup
                         : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')]) <= (has(self.routedExperts) ? self.routedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'':
-                        64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.topGroups)
-                        ? self.topGroups : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 3, ''DeepSeek-V3'': 4}[(has(self.preset)
+                        ? self.preset : ''Tiny'')]) == 0'
+                    - message: training.model.topkGroup must not exceed nGroup; lower topkGroup
+                      rule: '(has(self.topkGroup) ? self.topkGroup : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'':
+                        3, ''DeepSeek-V3'': 4}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.nGroup) ? self.nGroup
+                        : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
-                    - message: training.model.routedExperts must be at least twice expertGroups; lower expertGroups
-                      rule: '(has(self.routedExperts) ? self.routedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
-                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) >= 2 * (has(self.expertGroups)
-                        ? self.expertGroups : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'':
-                        8}[(has(self.preset) ? self.preset : ''Tiny'')])'
-                    - message: 'training.model.queryRopeSize must be even: positions rotate pairs; add or take one'
-                      rule: '!has(self.queryRopeSize) || self.queryRopeSize % 2 == 0'
-                    - message: training.model.denseLayers must not exceed layers; lower denseLayers
-                      rule: '(has(self.denseLayers) ? self.denseLayers : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'':
-                        1, ''DeepSeek-V3'': 3}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.layers) ? self.layers
-                        : {''Tiny'': 3, ''DeepSeek-V2-Lite'': 27, ''DeepSeek-V2'': 60, ''DeepSeek-V3'': 61}[(has(self.preset)
+                    - message: training.model.numExpertsPerTok must fit into the experts of topkGroup groups; lower numExpertsPerTok
+                      rule: '(has(self.numExpertsPerTok) ? self.numExpertsPerTok : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 6,
+                        ''DeepSeek-V2'': 6, ''DeepSeek-V3'': 8}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.nGroup)
+                        ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
+                        ? self.preset : ''Tiny'')]) <= (has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'':
+                        64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.topkGroup)
+                        ? self.topkGroup : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 3, ''DeepSeek-V3'': 4}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
+                    - message: training.model.nRoutedExperts must be at least twice nGroup; lower nGroup
+                      rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
+                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) >= 2 * (has(self.nGroup)
+                        ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
+                        ? self.preset : ''Tiny'')])'
+                    - message: 'training.model.qkRopeHeadDim must be even: positions rotate pairs; add or take one'
+                      rule: '!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0'
+                    - message: training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace
+                      rule: '(has(self.firstKDenseReplace) ? self.firstKDenseReplace : {''Tiny'': 1, ''DeepSeek-V2-Lite'':
+                        1, ''DeepSeek-V2'': 1, ''DeepSeek-V3'': 3}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.numHiddenLayers)
+                        ? self.numHiddenLayers : {''Tiny'': 3, ''DeepSeek-V2-Lite'': 27, ''DeepSeek-V2'': 60, ''DeepSeek-V3'':
+                        61}[(has(self.preset) ? self.preset : ''Tiny'')])'
                     properties:
                       preset:
                         type: string
@@ -286,12 +286,12 @@ spec:
                         - DeepSeek-V2-Lite
                         - DeepSeek-V2
                         - DeepSeek-V3
-                      vocabularySize:
+                      vocabSize:
                         type: integer
                         description: 'Rows of the embedding; at least the vocabulary of the data''s tokenizer. Presets: Tiny
                           1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
                         x-kubernetes-validations:
-                        - message: training.model.vocabularySize must be from 256 to 4194304; see presets
+                        - message: training.model.vocabSize must be from 256 to 4194304; see presets
                           rule: self >= 256 && self <= 4194304
                       hiddenSize:
                         type: integer
@@ -300,130 +300,131 @@ spec:
                         x-kubernetes-validations:
                         - message: training.model.hiddenSize must be from 8 to 65536; see presets
                           rule: self >= 8 && self <= 65536
-                      layers:
+                      numHiddenLayers:
                         type: integer
                         description: 'Decoder layers, dense and mixture together. Presets: Tiny 3, DeepSeek-V2-Lite 27, DeepSeek-V2
                           60, DeepSeek-V3 61.'
                         x-kubernetes-validations:
-                        - message: training.model.layers must be from 1 to 512; see presets
+                        - message: training.model.numHiddenLayers must be from 1 to 512; see presets
                           rule: self >= 1 && self <= 512
-                      denseLayers:
+                      firstKDenseReplace:
                         type: integer
                         description: 'The first layers that have a dense feed-forward block instead of experts. Presets: Tiny
                           1, DeepSeek-V2-Lite 1, DeepSeek-V2 1, DeepSeek-V3 3.'
                         x-kubernetes-validations:
-                        - message: training.model.denseLayers must be from 0 to 512; see presets
+                        - message: training.model.firstKDenseReplace must be from 0 to 512; see presets
                           rule: self >= 0 && self <= 512
-                      attentionHeads:
+                      numAttentionHeads:
                         type: integer
                         description: 'Heads of each attention block. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2 128,
                           DeepSeek-V3 128.'
                         x-kubernetes-validations:
-                        - message: training.model.attentionHeads must be from 1 to 1024; see presets
+                        - message: training.model.numAttentionHeads must be from 1 to 1024; see presets
                           rule: self >= 1 && self <= 1024
-                      queryRank:
+                      qLoraRank:
                         type: integer
                         description: 'Low rank of the query projection; 0: a full projection. Presets: Tiny 32, DeepSeek-V2-Lite
                           0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
                         x-kubernetes-validations:
-                        - message: training.model.queryRank must be from 0 to 65536; 0 means no low rank
+                        - message: training.model.qLoraRank must be from 0 to 65536; 0 means no low rank
                           rule: self >= 0 && self <= 65536
-                      keyValueRank:
+                      kvLoraRank:
                         type: integer
                         description: 'Low rank that keys and values are compressed to. Presets: Tiny 16, DeepSeek-V2-Lite
                           512, DeepSeek-V2 512, DeepSeek-V3 512.'
                         x-kubernetes-validations:
-                        - message: training.model.keyValueRank must be from 1 to 65536; see presets
+                        - message: training.model.kvLoraRank must be from 1 to 65536; see presets
                           rule: self >= 1 && self <= 65536
-                      queryRopeSize:
+                      qkRopeHeadDim:
                         type: integer
                         description: 'Part of a head that carries the rotary position. Presets: Tiny 8, DeepSeek-V2-Lite 64,
                           DeepSeek-V2 64, DeepSeek-V3 64.'
                         x-kubernetes-validations:
-                        - message: training.model.queryRopeSize must be from 2 to 1024; see presets
+                        - message: training.model.qkRopeHeadDim must be from 2 to 1024; see presets
                           rule: self >= 2 && self <= 1024
-                      queryNopeSize:
+                      qkNopeHeadDim:
                         type: integer
                         description: 'Part of a head without position. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
                           128, DeepSeek-V3 128.'
                         x-kubernetes-validations:
-                        - message: training.model.queryNopeSize must be from 1 to 1024; see presets
+                        - message: training.model.qkNopeHeadDim must be from 1 to 1024; see presets
                           rule: self >= 1 && self <= 1024
-                      valueSize:
+                      vHeadDim:
                         type: integer
                         description: 'Width of a head''s value. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3
                           128.'
                         x-kubernetes-validations:
-                        - message: training.model.valueSize must be from 1 to 1024; see presets
+                        - message: training.model.vHeadDim must be from 1 to 1024; see presets
                           rule: self >= 1 && self <= 1024
-                      denseSize:
+                      intermediateSize:
                         type: integer
                         description: 'Inner width of a dense feed-forward block. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
                           DeepSeek-V2 12288, DeepSeek-V3 18432.'
                         x-kubernetes-validations:
-                        - message: training.model.denseSize must be from 1 to 1048576; see presets
+                        - message: training.model.intermediateSize must be from 1 to 1048576; see presets
                           rule: self >= 1 && self <= 1048576
-                      expertSize:
+                      moeIntermediateSize:
                         type: integer
                         description: 'Inner width of one expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408, DeepSeek-V2 1536,
                           DeepSeek-V3 2048.'
                         x-kubernetes-validations:
-                        - message: training.model.expertSize must be from 1 to 1048576; see presets
+                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; see presets
                           rule: self >= 1 && self <= 1048576
-                      routedExperts:
+                      nRoutedExperts:
                         type: integer
                         description: 'Experts of a mixture layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
                           64, DeepSeek-V2 160, DeepSeek-V3 256.'
                         x-kubernetes-validations:
-                        - message: training.model.routedExperts must be from 2 to 4096; see presets
+                        - message: training.model.nRoutedExperts must be from 2 to 4096; see presets
                           rule: self >= 2 && self <= 4096
-                      sharedExperts:
+                      nSharedExperts:
                         type: integer
                         description: 'Experts of a mixture layer that every token uses. Presets: Tiny 1, DeepSeek-V2-Lite
                           2, DeepSeek-V2 2, DeepSeek-V3 1.'
                         x-kubernetes-validations:
-                        - message: training.model.sharedExperts must be from 1 to 64; see presets
+                        - message: training.model.nSharedExperts must be from 1 to 64; see presets
                           rule: self >= 1 && self <= 64
-                      expertsPerToken:
+                      numExpertsPerTok:
                         type: integer
                         description: 'Routed experts that a token uses. Presets: Tiny 2, DeepSeek-V2-Lite 6, DeepSeek-V2 6,
                           DeepSeek-V3 8.'
                         x-kubernetes-validations:
-                        - message: training.model.expertsPerToken must be from 1 to 64; see presets
+                        - message: training.model.numExpertsPerTok must be from 1 to 64; see presets
                           rule: self >= 1 && self <= 64
-                      expertGroups:
+                      nGroup:
                         type: integer
                         description: 'Groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite 1,
                           DeepSeek-V2 8, DeepSeek-V3 8.'
                         x-kubernetes-validations:
-                        - message: training.model.expertGroups must be from 1 to 256; see presets
+                        - message: training.model.nGroup must be from 1 to 256; see presets
                           rule: self >= 1 && self <= 256
-                      topGroups:
+                      topkGroup:
                         type: integer
                         description: 'Groups of experts that a token may use. Presets: Tiny 1, DeepSeek-V2-Lite 1, DeepSeek-V2
                           3, DeepSeek-V3 4.'
                         x-kubernetes-validations:
-                        - message: training.model.topGroups must be from 1 to 256; see presets
+                        - message: training.model.topkGroup must be from 1 to 256; see presets
                           rule: self >= 1 && self <= 256
-                      routing:
+                      scoringFunc:
                         type: string
-                        description: '`Sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly
-                          used. `Softmax`, as in DeepSeek-V2: only training.balanceFactor keeps them so. Presets: Tiny Sigmoid,
-                          DeepSeek-V2-Lite Softmax, DeepSeek-V2 Softmax, DeepSeek-V3 Sigmoid.'
+                        description: '`sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly
+                          used. `softmax`, as in DeepSeek-V2: only training.auxLossCoefficient keeps them so. Presets: Tiny
+                          sigmoid, DeepSeek-V2-Lite softmax, DeepSeek-V2 softmax, DeepSeek-V3 sigmoid.'
                         enum:
-                        - Sigmoid
-                        - Softmax
-                      routedScale:
+                        - sigmoid
+                        - softmax
+                      routedScalingFactor:
                         type: number
                         description: 'Factor on what the routed experts add. Presets: Tiny 2.5, DeepSeek-V2-Lite 1.0, DeepSeek-V2
                           16.0, DeepSeek-V3 2.5.'
                         x-kubernetes-validations:
-                        - message: training.model.routedScale must be from 0.01 to 1000; see presets
+                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; see presets
                           rule: self >= 0.01 && self <= 1000
                       biasUpdateRate:
                         type: number
                         description: 'Step of the router bias towards balanced experts after each optimizer step (aux-loss-free
-                          balancing), where the router has one: with `Sigmoid` routing, and with a config of model_type deepseek_v3.'
+                          balancing), where the router has one: with `sigmoid` scoring_func, and with a config of model_type
+                          deepseek_v3.'
                         default: 0.001
                         x-kubernetes-validations:
                         - message: training.model.biasUpdateRate must be from 0 to 1; 0 turns it off
@@ -566,7 +567,7 @@ spec:
                       x-kubernetes-validations:
                       - message: training.rankWeights[] must be from 1 to 1000; 2 beside 1 is twice as fast
                         rule: self >= 1 && self <= 1000
-                  measureRanks:
+                  autoRankWeights:
                     type: boolean
                     description: Each attempt begins by measuring those weights. The losses then differ in their last digits
                       from attempt to attempt.
@@ -714,8 +715,8 @@ spec:
                           maxLength: 200
                   learningRate:
                     type: object
-                    description: Linear warm-up to the peak, then a curve that ends with the last step, and never less than
-                      `peak * minRatio` after the warm-up.
+                    description: Linear warm-up to the peak, then a schedule that ends with the last step, and never less
+                      than `peak * minRatio` after the warm-up.
                     default: {}
                     properties:
                       peak:
@@ -735,31 +736,31 @@ spec:
                       warmup:
                         type: string
                         description: '`Uniform`: warmupSteps for all. `LayerWise`: warmupSteps * i / layers for layer i of
-                          the model, counted from 1 at the embedding, so that early layers are at the peak first; the curve
+                          the model, counted from 1 at the embedding, so that early layers are at the peak first; the schedule
                           of a layer begins where its own warm-up ends.'
                         default: Uniform
                         enum:
                         - Uniform
                         - LayerWise
-                      curve:
+                      schedule:
                         type: string
                         description: 'With p from 0 at the end of the warm-up to 1 at the last step, and as parts of peak:
-                          `Cosine` (1 + cos(pi p)) / 2; `Annealing` cos(pi p / 2), which stays high for longer; `Published`
+                          `Cosine` (1 + cos(pi p)) / 2; `QuarterCosine` cos(pi p / 2), which stays high for longer; `RisingCosine`
                           cos(pi (1 - p) / 2), the formula as it is often printed, which rises from minRatio after the warm-up
                           steps to the peak at the last step, and has no warm-up.'
                         default: Cosine
                         enum:
                         - Cosine
-                        - Annealing
-                        - Published
+                        - QuarterCosine
+                        - RisingCosine
                       minRatio:
                         type: number
-                        description: Lowest rate of the curve, as a part of peak.
+                        description: Lowest rate of the schedule, as a part of peak.
                         default: 0.1
                         x-kubernetes-validations:
                         - message: training.learningRate.minRatio must be from 0 to 1; 0.1 is common
                           rule: self >= 0 && self <= 1
-                      adaptive:
+                      reduceOnPlateau:
                         type: object
                         description: 'Anneals faster where the loss has stopped falling: every window of two in a row whose
                           mean loss improved by less than minImprovement multiplies all later rates by factor. Steps that
@@ -770,8 +771,8 @@ spec:
                             description: Optimizer steps whose mean loss is compared with that of the steps before.
                             default: 100
                             x-kubernetes-validations:
-                            - message: training.learningRate.adaptive.windowSteps must be from 2 to 1000000000; 100 averages
-                                the noise away
+                            - message: training.learningRate.reduceOnPlateau.windowSteps must be from 2 to 1000000000; 100
+                                averages the noise away
                               rule: self >= 2 && self <= 1000000000
                           minImprovement:
                             type: number
@@ -779,21 +780,23 @@ spec:
                               as falling.
                             default: 0.002
                             x-kubernetes-validations:
-                            - message: training.learningRate.adaptive.minImprovement must be from 0 to 1; 0.002 is 0.2 percent
+                            - message: training.learningRate.reduceOnPlateau.minImprovement must be from 0 to 1; 0.002 is
+                                0.2 percent
                               rule: self >= 0 && self <= 1
                           factor:
                             type: number
                             description: What the rate is multiplied by each time.
                             default: 0.9
                             x-kubernetes-validations:
-                            - message: training.learningRate.adaptive.factor must be from 0.01 to 1; 0.9 takes a tenth away
+                            - message: training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1; 0.9 takes a tenth
+                                away
                               rule: self >= 0.01 && self <= 1
                           floor:
                             type: number
                             description: The product of all factors never falls below it.
                             default: 0.1
                             x-kubernetes-validations:
-                            - message: training.learningRate.adaptive.floor must be from 0 to 1; 0.1 is common
+                            - message: training.learningRate.reduceOnPlateau.floor must be from 0 to 1; 0.1 is common
                               rule: self >= 0 && self <= 1
                   weightDecay:
                     type: number
@@ -809,13 +812,13 @@ spec:
                     x-kubernetes-validations:
                     - message: training.gradientClipping must be from 0 to 1000000.0; 0 turns clipping off
                       rule: self >= 0 && self <= 1000000.0
-                  balanceFactor:
+                  auxLossCoefficient:
                     type: number
                     description: 'Of the auxiliary loss that keeps the experts evenly used within each sample; the loss in
                       logs and curves is without it. Absent: what the preset was trained with, Tiny 0.0, DeepSeek-V2-Lite
                       0.001, DeepSeek-V2 0.003, DeepSeek-V3 0.0001. 0 turns it off.'
                     x-kubernetes-validations:
-                    - message: training.balanceFactor must be from 0 to 1; 0 turns it off
+                    - message: training.auxLossCoefficient must be from 0 to 1; 0 turns it off
                       rule: self >= 0 && self <= 1
                   expertParallel:
                     type: integer
@@ -904,7 +907,7 @@ spec:
                         x-kubernetes-validations:
                         - message: training.profile.steps must be from 1 to 100; 2 are enough to see what repeats
                           rule: self >= 1 && self <= 100
-                  logFiles:
+                  trackers:
                     type: array
                     description: 'Files beside the lines on stdout, which the agents bring to S3: `logs/attempt-<n>/` of the
                       run. JsonLines: every step as each rank saw it. The others: rank 0''s curves for these tools, without
@@ -1268,10 +1271,10 @@ spec:
                 description: Where checkpoints go, how often, and what is kept. Needed with `training`; with `command` they
                   are those that the script makes by `ciuic_trainer.checkpoint`.
                 x-kubernetes-validations:
-                - message: 'checkpoint.every.steps must be a multiple of checkpoint.memory.everySteps: uploads start from
-                    memory; change one of the two'
-                  rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.every) || !has(self.every.steps) ||
-                    self.memory.everySteps < 1 || self.every.steps % self.memory.everySteps == 0'
+                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory;
+                    change one of the two'
+                  rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
+                    < 1 || self.everySteps % self.memory.everySteps == 0'
                 properties:
                   path:
                     type: string
@@ -1327,18 +1330,13 @@ spec:
                         description: '`true`: the bucket stands in the path, as stores of one''s own want it, MinIO or Ceph.
                           `false`: before the host''s name, as clouds want it. Absent: as AWS has it, and in the path where
                           an endpoint is given.'
-                  every:
-                    type: object
-                    description: How often a checkpoint goes to S3.
-                    default: {}
-                    properties:
-                      steps:
-                        type: integer
-                        description: Optimizer steps from one checkpoint in S3 to the next.
-                        default: 100
-                        x-kubernetes-validations:
-                        - message: checkpoint.every.steps must be from 1 to 1000000000; 1000 is common
-                          rule: self >= 1 && self <= 1000000000
+                  everySteps:
+                    type: integer
+                    description: The number of optimizer steps between checkpoints in S3.
+                    default: 100
+                    x-kubernetes-validations:
+                    - message: checkpoint.everySteps must be from 1 to 1000000000; 1000 is common
+                      rule: self >= 1 && self <= 1000000000
                   memory:
                     type: object
                     description: Checkpoints kept in the pods' memory, from which a job resumes when its pods survive.
@@ -1396,11 +1394,11 @@ spec:
                 properties:
                   mode:
                     type: string
-                    description: '`Act`: ranks that hang are restarted. `Notify`: that they stand still is said, with their
-                      stacks; nothing is done. What has ended is restarted in both.'
-                    default: Act
+                    description: '`Restart`: ranks that hang are restarted. `Notify`: that they stand still is said, with
+                      their stacks; nothing is done. What has ended is restarted in both.'
+                    default: Restart
                     enum: &id003
-                    - Act
+                    - Restart
                     - Notify
                   modes:
                     type: object
@@ -1419,11 +1417,11 @@ spec:
                         type: string
                         description: Ranks stand still beside a GPU that no process can use any more.
                         enum: *id003
-                      leavingNode:
+                      nodeTermination:
                         type: string
                         description: A taint says that a pod's node is about to go.
                         enum: *id003
-                  deadlines:
+                  timeouts:
                     type: object
                     description: 'Seconds that all ranks may stay in one place before that is a standstill. Absent: learned
                       from the job, as four times what 99 of 100 stays took and at least 30 s, for data and for a `command`
@@ -1431,54 +1429,54 @@ spec:
                       rest.'
                     default: {}
                     properties:
-                      init:
+                      initSeconds:
                         type: integer
                         description: Process start, process group, engine.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.init must be from 5 to 10000000; 1800 is half an hour; remove it to
-                            have it learned
+                        - message: watchdog.timeouts.initSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      compile:
+                      compileSeconds:
                         type: integer
                         description: The first step of an attempt.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.compile must be from 5 to 10000000; 1800 is half an hour; remove it
-                            to have it learned
+                        - message: watchdog.timeouts.compileSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      restore:
+                      restoreSeconds:
                         type: integer
                         description: Loading a checkpoint from the memory tier, or pretrained weights.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.restore must be from 5 to 10000000; 1800 is half an hour; remove it
-                            to have it learned
+                        - message: watchdog.timeouts.restoreSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      step:
+                      stepSeconds:
                         type: integer
                         description: One micro-step, or the update after the last one.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.step must be from 5 to 10000000; 1800 is half an hour; remove it to
-                            have it learned
+                        - message: watchdog.timeouts.stepSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      eval:
+                      evalSeconds:
                         type: integer
                         description: One evaluation.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.eval must be from 5 to 10000000; 1800 is half an hour; remove it to
-                            have it learned
+                        - message: watchdog.timeouts.evalSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      checkpoint:
+                      checkpointSeconds:
                         type: integer
                         description: One copy into the memory tier.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.checkpoint must be from 5 to 10000000; 1800 is half an hour; remove
+                        - message: watchdog.timeouts.checkpointSeconds must be from 5 to 10000000; 1800 is half an hour; remove
                             it to have it learned
                           rule: self >= 5 && self <= 10000000
-                      data:
+                      dataSeconds:
                         type: integer
                         description: Reading samples, or waiting for them.
                         x-kubernetes-validations:
-                        - message: watchdog.deadlines.data must be from 5 to 10000000; 1800 is half an hour; remove it to
-                            have it learned
+                        - message: watchdog.timeouts.dataSeconds must be from 5 to 10000000; 1800 is half an hour; remove
+                            it to have it learned
                           rule: self >= 5 && self <= 10000000
                   logRules:
                     type: array
@@ -1702,7 +1700,7 @@ spec:
                     x-kubernetes-validations:
                     - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps it a day
                       rule: self >= 0 && self <= 100000000
-                  cleanPods:
+                  cleanPodPolicy:
                     type: string
                     description: 'Pods deleted when the job has ended: those still running, all, or none.'
                     default: Running
@@ -1744,7 +1742,7 @@ spec:
                         - Waiting
                         - CheckpointStale
                         - Stalled
-                        - LogRule
+                        - LogRuleTriggered
                         - GpuFault
                         - SlowRank
                         - ResourcePressure
@@ -1854,9 +1852,11 @@ spec:
                                 maxLength: 65536
           status:
             type: object
+            description: The observed state of the job.
             properties:
               observedGeneration:
                 type: integer
+                description: The metadata.generation that this status is based on.
               state:
                 type: string
                 enum:
@@ -1870,146 +1870,23 @@ spec:
                 - Failed
               stateSince:
                 type: string
-                description: When `state` last changed.
+                description: When `state` last changed, in RFC 3339 format.
               reason:
                 type: string
+                description: A machine-readable reason for the state. See docs/reasons.md.
               message:
                 type: string
+                description: A human-readable explanation of the state.
                 maxLength: 2048
               attempt:
                 type: integer
-                description: Life of the whole process group that is directed now; only grows within the run.
-              released:
-                type: boolean
-                description: The agents of `attempt` have been told to run. Persisted before they are told.
-              parent:
-                type: integer
-                description: The attempt whose checkpoints this one continues.
-              restored:
-                type: object
-                description: 'What `attempt` started from; absent: step 0.'
-                required: &id004
-                - step
-                - attempt
-                properties:
-                  step:
-                    type: integer
-                  attempt:
-                    type: integer
-              lineage:
-                type: array
-                description: Newest links of the chain of attempts that were released; older ones are in S3.
-                maxItems: 16
-                items:
-                  type: object
-                  required:
-                  - attempt
-                  properties:
-                    attempt:
-                      type: integer
-                    parent:
-                      type: integer
-                    restored:
-                      type: object
-                      required: *id004
-                      properties:
-                        step:
-                          type: integer
-                        attempt:
-                          type: integer
-                    skips:
-                      type: array
-                      description: What it was told to leave out.
-                      maxItems: 8
-                      items:
-                        type: object
-                        required: &id005
-                        - first
-                        - end
-                        properties:
-                          first:
-                            type: integer
-                          end:
-                            type: integer
-                            description: 'Places in the order of the samples: first to end - 1.'
-                          rateFactor:
-                            type: number
-                            description: On the learning rate, from the restored step on.
-              rollback:
-                type: object
-                description: What the trainer asked for when the model's numbers went wrong, until the next attempt does it.
-                required:
-                - toStep
-                properties:
-                  toStep:
-                    type: integer
-                    description: The newest step that may be restored.
-                  skip:
-                    type: object
-                    required: *id005
-                    properties:
-                      first:
-                        type: integer
-                      end:
-                        type: integer
-                        description: 'Places in the order of the samples: first to end - 1.'
-                      rateFactor:
-                        type: number
-                        description: On the learning rate, from the restored step on.
-              rollbacks:
-                type: integer
-                description: How often the job went back to an older checkpoint because the model's numbers went wrong.
-              skippedSteps:
-                type: integer
-                description: Completed steps on the lineage whose update was not applied.
-              quarantined:
-                type: array
-                description: Checkpoints that could not be restored, and are not used again.
-                maxItems: 8
-                items:
-                  type: object
-                  required:
-                  - step
-                  - attempt
-                  - why
-                  properties:
-                    step:
-                      type: integer
-                    attempt:
-                      type: integer
-                    why:
-                      type: string
-                      maxLength: 512
-              nextIncarnation:
-                type: integer
-                description: Number of the next pod. Persisted before the pod is created.
-              step:
-                type: integer
-                description: 'Absent: not known yet, or a command, whose steps are not known.'
-              totalSteps:
-                type: integer
-              highestStep:
-                type: integer
-                description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
-                  checkpoint.
-              proven:
-                type: boolean
-                description: 'Ranks have run for ten minutes on end: of a command, whose steps are not known, it is all that
-                  speaks for it.'
-              loss:
-                type: string
-              evalLoss:
-                type: string
-              tokensPerSecond:
-                type: integer
-              etaSeconds:
-                type: integer
+                description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
               ready:
                 type: string
-                description: 'Pods whose agent is connected, of all: `7/8`.'
+                description: Pods with a connected agent out of all rank pods, such as `7/8`.
               spares:
                 type: string
-                description: 'Spare pods that could take a slot at once, of those wanted: `1/1`. Absent: none is wanted.'
+                description: Ready spare pods out of those requested, such as `1/1`. Absent if none are requested.
               restarts:
                 type: object
                 properties:
@@ -2023,51 +1900,10 @@ spec:
                   disruption:
                     type: integer
                     description: Pods and nodes that were taken away or lost; free.
-                  mistaken:
+                  falsePositive:
                     type: integer
                     description: Of all of them, those of ranks that were said to stand still and completed another step before
                       they were ended.
-              lastCheckpoint:
-                type: object
-                description: Newest checkpoint that every slot holds in memory, or that is in S3.
-                required: &id006
-                - step
-                - attempt
-                - tier
-                - at
-                properties:
-                  step:
-                    type: integer
-                  attempt:
-                    type: integer
-                  tier:
-                    type: string
-                    description: memory or s3.
-                    enum: &id007
-                    - memory
-                    - peer
-                    - s3
-                    - none
-                  at:
-                    type: string
-                    description: RFC 3339.
-              lastCommitted:
-                type: object
-                description: Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts
-                  at step 0.
-                required: *id006
-                properties:
-                  step:
-                    type: integer
-                  attempt:
-                    type: integer
-                  tier:
-                    type: string
-                    description: memory or s3.
-                    enum: *id007
-                  at:
-                    type: string
-                    description: RFC 3339.
               lastFailure:
                 type: object
                 description: The newest failure, as a person wants it told.
@@ -2093,7 +1929,7 @@ spec:
                   attempt:
                     type: integer
                     description: The attempt that failed.
-                  evidence:
+                  diagnosticsURI:
                     type: string
                     description: Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot.
                     maxLength: 1280
@@ -2103,11 +1939,7 @@ spec:
                   recoveredSeconds:
                     type: integer
                     description: From the failure to the next completed step; absent where a suspension came between.
-              announcesRestart:
-                type: boolean
-                description: True while `reason` and `message` describe the failure that caused a restart, not something the
-                  job waits for.
-              ledger:
+              failureHistory:
                 type: array
                 description: The newest failures and older ones that still count toward a limit, oldest first. See `kubectl
                   deepseek history`.
@@ -2119,7 +1951,7 @@ spec:
                   - at
                   - reason
                   - fingerprint
-                  - counted
+                  - countsTowardLimit
                   - step
                   properties:
                     at:
@@ -2138,10 +1970,10 @@ spec:
                       - OutOfMemory
                       - NodeOutOfMemory
                       - PeerFailed
-                    counted:
+                    countsTowardLimit:
                       type: boolean
                       description: False for disruptions, which are free.
-                    site:
+                    correlated:
                       type: boolean
                       description: 'Many jobs, or several nodes of this one, failed at once: no node is blamed.'
                     step:
@@ -2165,7 +1997,9 @@ spec:
                     restored:
                       type: object
                       description: 'What was restored; absent with a tier that is none: step 0.'
-                      required: *id004
+                      required: &id006
+                      - step
+                      - attempt
                       properties:
                         step:
                           type: integer
@@ -2175,7 +2009,11 @@ spec:
                       type: string
                       description: memory, peer (one pod's from its neighbour's), s3, or none; absent until ranks were let
                         go again.
-                      enum: *id007
+                      enum: &id004
+                      - memory
+                      - peer
+                      - s3
+                      - none
                     lostSteps:
                       type: integer
                       description: Steps that were completed and had to be done again; absent until ranks were let go again.
@@ -2207,125 +2045,41 @@ spec:
                         firstStep:
                           type: integer
                           description: Until a step was completed.
-                    mistaken:
+                    falsePositive:
                       type: boolean
                       description: 'The ranks had moved on before they were ended: there was no need.'
                     recovered:
                       type: boolean
                       description: A step was completed again. Stays false where the next failure, or a suspension, cut the
                         recovery short.
-                    evidence:
+                    diagnosticsURI:
                       type: string
                       description: Where it is kept, once another failure has taken the place of this one in `lastFailure`.
                       maxLength: 1280
-              account:
+              backoff:
                 type: object
-                description: 'What ETTR is reckoned from. Of the built-in trainer only: the steps of a script are not known.'
-                required:
-                - since
-                - marks
-                properties:
-                  since:
-                    type: string
-                    description: RFC 3339, with milliseconds.
-                  suspended:
-                    type: integer
-                    description: Milliseconds of all suspensions that are over.
-                  suspendedSince:
-                    type: string
-                    description: RFC 3339, with milliseconds; while it is set, the account stands still.
-                  attempt:
-                    type: integer
-                    description: The attempt that completed the newest step; while it trains, the time between its steps is
-                      kept.
-                  marks:
-                    type: array
-                    description: The first two, two for each ten minutes of the last hour, and the newest ones; what lies
-                      between is taken from a line.
-                    minItems: 1
-                    maxItems: 24
-                    items:
-                      type: object
-                      description: One moment at which a step of the lineage was seen completed.
-                      required:
-                      - step
-                      - at
-                      - kept
-                      properties:
-                        step:
-                          type: integer
-                        at:
-                          type: integer
-                          description: Milliseconds since the account began, those in which the job was suspended left out.
-                        kept:
-                          type: integer
-                          description: Milliseconds until then that went into steps of the lineage.
-              ettr:
-                type: string
-                description: 'Share of the time since ranks were first let go, suspensions left out, that went into steps
-                  the model has: `0.973`.'
-              ettrLastHour:
-                type: string
-                description: The same of the last hour.
-              lostSteps:
-                type: integer
-                description: Steps that were completed and had to be done again, all restarts together.
-              budget:
-                type: object
-                description: The restarts that count toward watchdog.restarts.max.
-                required:
-                - times
-                properties:
-                  times:
-                    type: array
-                    description: RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the latest
-                      one, oldest first.
-                    maxItems: 1001
-                    items:
-                      type: string
-              correlatedFailure:
-                type: object
-                description: The backoff that the job has used for failures that it shared with other jobs in its namespace.
-                required:
-                - backoffSeconds
-                - lastRestartTime
-                - step
-                properties:
-                  backoffSeconds:
-                    type: integer
-                    description: Total so far. Once it reaches the operator's limit, failures count toward the job's restart
-                      limits again.
-                  lastRestartTime:
-                    type: string
-                    description: When the job last restarted after a correlated failure, in RFC 3339 format.
-                  step:
-                    type: integer
-                    description: The last completed step at that time.
-              pause:
-                type: object
-                description: While it is set, what failed waits for its restart.
+                description: Before a restart, because the site is at fault or the same failure came again.
                 required:
                 - until
-                - why
+                - message
                 properties:
                   since:
                     type: string
                   until:
                     type: string
                     description: RFC 3339.
-                  why:
+                  message:
                     type: string
                     maxLength: 256
-                  free:
+                  exemptFromLimit:
                     type: boolean
                     description: 'Many jobs failed at once: the failure is not counted.'
-                  again:
+                  repeatedFailure:
                     type: boolean
                     description: 'The failure is the job''s own, and came twice: a third one ends the job.'
-              avoided:
+              excludedNodes:
                 type: array
-                description: Nodes that pods keep off after failures there; those of the annotation ciuic.io/avoid-nodes are
-                  beside it.
+                description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
                 maxItems: 32
                 items:
                   type: object
@@ -2333,7 +2087,7 @@ spec:
                   required:
                   - node
                   - reason
-                  - why
+                  - message
                   - until
                   properties:
                     node:
@@ -2350,7 +2104,7 @@ spec:
                       - PodNotStarted
                       - PodLost
                       - Terminating
-                    why:
+                    message:
                       type: string
                       maxLength: 128
                     until:
@@ -2359,37 +2113,6 @@ spec:
                     required:
                       type: boolean
                       description: 'False: no other node took the pod, so this one is only the last choice.'
-              paces:
-                type: array
-                description: What deadlines are computed from.
-                maxItems: 16
-                items:
-                  type: object
-                  description: 'How long ranks stay in one place in a phase: 99 of 100 movements were quicker.'
-                  required:
-                  - phase
-                  - p99Milliseconds
-                  properties:
-                    phase:
-                      type: string
-                      description: The current activity of a rank. Progress records store the index of a member, so add new
-                        members at the end.
-                      enum:
-                      - init
-                      - compile
-                      - restore
-                      - step
-                      - eval
-                      - checkpoint
-                      - data
-                      - exit
-                      - profile
-                      - script
-                    p99Milliseconds:
-                      type: integer
-              pacesOf:
-                type: string
-                description: 'Digest of what the paces belong to: another model, world or image has others.'
               slowRank:
                 type: object
                 description: The rank that holds up the others because it works slower.
@@ -2405,37 +2128,26 @@ spec:
                   percent:
                     type: integer
                     description: What its own part of a micro-step takes, of what that of its peers takes.
-                  lasts:
+                  sustained:
                     type: boolean
                     description: 'For a minute: it is told.'
                   loadPercent:
                     type: integer
                     description: Runnable processes for each CPU of its node when that was told.
-              evidenceNumber:
-                type: integer
-                description: Of the newest evidence that agents were asked for.
-              evidenceSince:
-                type: string
-                description: Since when agents are asked for it, because no rank moves.
-              restartAsked:
-                type: string
-                description: Value of the annotation ciuic.io/restart-asked that ranks were restarted for, or had not run
-                  yet for.
-                maxLength: 64
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
                   and resumed.
                 maxLength: 1024
-              podTemplateHash:
+              startTime:
                 type: string
-                description: Of podTemplate and image when the attempt's pods were first created.
-              startedAt:
+                description: When the job was started or last resumed, in RFC 3339 format.
+              completionTime:
                 type: string
-              finishedAt:
-                type: string
+                description: When the job completed or failed, in RFC 3339 format.
               conditions:
                 type: array
+                description: The conditions of the job. See docs/reasons.md.
                 maxItems: 24
                 items:
                   type: object
@@ -2461,7 +2173,7 @@ spec:
                       type: integer
                     node:
                       type: string
-                    evidence:
+                    diagnosticsURI:
                       type: string
                       description: 'Of ranks that stand still: where their stacks are kept.'
                       maxLength: 1280
@@ -2476,6 +2188,320 @@ spec:
                       type: string
                     observedGeneration:
                       type: integer
+              progress:
+                type: object
+                description: Training progress and efficiency.
+                properties:
+                  step:
+                    type: integer
+                    description: The current optimizer step. Absent until the ranks report one.
+                  totalSteps:
+                    type: integer
+                    description: The step at which training ends. Absent for custom scripts.
+                  highestStep:
+                    type: integer
+                    description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
+                      checkpoint.
+                  loss:
+                    type: string
+                    description: The latest training loss.
+                  evalLoss:
+                    type: string
+                    description: The latest evaluation loss.
+                  tokensPerSecond:
+                    type: integer
+                    description: Training throughput of the whole job.
+                  etaSeconds:
+                    type: integer
+                    description: Estimated time until training finishes.
+                  skippedSteps:
+                    type: integer
+                    description: Number of completed steps whose optimizer update was skipped.
+                  lostSteps:
+                    type: integer
+                    description: Total number of completed steps that had to be repeated after restarts.
+                  rollbacks:
+                    type: integer
+                    description: Number of rollbacks to an older checkpoint because training diverged.
+                  ettr:
+                    type: string
+                    description: 'Effective training time ratio, such as `0.973`: the time spent on steps that were not lost,
+                      divided by the time since the ranks first started. Suspensions are excluded.'
+                  ettrLastHour:
+                    type: string
+                    description: The effective training time ratio over the last hour.
+              checkpoints:
+                type: object
+                description: The checkpoints that the job has written, restored or quarantined.
+                properties:
+                  lastCheckpoint:
+                    type: object
+                    description: The latest complete checkpoint, either in the memory of all pods or in S3.
+                    required: &id005
+                    - step
+                    - attempt
+                    - tier
+                    - at
+                    properties:
+                      step:
+                        type: integer
+                      attempt:
+                        type: integer
+                      tier:
+                        type: string
+                        description: memory or s3.
+                        enum: *id004
+                      at:
+                        type: string
+                        description: RFC 3339.
+                  lastCommitted:
+                    type: object
+                    description: The latest checkpoint in S3 that the job can resume from. While it is set, the job never
+                      restarts at step 0.
+                    required: *id005
+                    properties:
+                      step:
+                        type: integer
+                      attempt:
+                        type: integer
+                      tier:
+                        type: string
+                        description: memory or s3.
+                        enum: *id004
+                      at:
+                        type: string
+                        description: RFC 3339.
+                  restored:
+                    type: object
+                    description: The checkpoint that the current attempt started from. Absent if it started at step 0.
+                    required: *id006
+                    properties:
+                      step:
+                        type: integer
+                      attempt:
+                        type: integer
+                  quarantined:
+                    type: array
+                    description: Checkpoints that could not be restored and are not used again.
+                    maxItems: 8
+                    items:
+                      type: object
+                      required:
+                      - step
+                      - attempt
+                      - message
+                      properties:
+                        step:
+                          type: integer
+                        attempt:
+                          type: integer
+                        message:
+                          type: string
+                          maxLength: 512
+              internal:
+                type: object
+                description: 'Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend
+                  on them.'
+                properties:
+                  ranksStarted:
+                    type: boolean
+                    description: Whether the agents may start the ranks of the current attempt. It is persisted before they
+                      are instructed.
+                  parent:
+                    type: integer
+                    description: The attempt that the current attempt continues from.
+                  lineage:
+                    type: array
+                    description: The most recent attempts that led to the current one. Older ones are recorded in S3.
+                    maxItems: 16
+                    items:
+                      type: object
+                      required:
+                      - attempt
+                      properties:
+                        attempt:
+                          type: integer
+                        parent:
+                          type: integer
+                        restored:
+                          type: object
+                          required: *id006
+                          properties:
+                            step:
+                              type: integer
+                            attempt:
+                              type: integer
+                        skips:
+                          type: array
+                          description: What it was told to leave out.
+                          maxItems: 8
+                          items:
+                            type: object
+                            required: &id007
+                            - first
+                            - end
+                            properties:
+                              first:
+                                type: integer
+                              end:
+                                type: integer
+                                description: 'Places in the order of the samples: first to end - 1.'
+                              rateFactor:
+                                type: number
+                                description: On the learning rate, from the restored step on.
+                  rollback:
+                    type: object
+                    description: What the trainer asked for when the model's numbers went wrong, until the next attempt does
+                      it.
+                    required:
+                    - toStep
+                    properties:
+                      toStep:
+                        type: integer
+                        description: The newest step that may be restored.
+                      skip:
+                        type: object
+                        required: *id007
+                        properties:
+                          first:
+                            type: integer
+                          end:
+                            type: integer
+                            description: 'Places in the order of the samples: first to end - 1.'
+                          rateFactor:
+                            type: number
+                            description: On the learning rate, from the restored step on.
+                  nextIncarnation:
+                    type: integer
+                    description: The serial number of the next pod. It is persisted before the pod is created.
+                  minUptimeReached:
+                    type: boolean
+                    description: Whether the ranks have run for 10 minutes without interruption. This counts as progress for
+                      a custom script.
+                  announcesRestart:
+                    type: boolean
+                    description: True while `reason` and `message` describe the failure that caused a restart, not something
+                      the job waits for.
+                  goodput:
+                    type: object
+                    description: The timing data from which the effective training time ratio is computed. Absent for custom
+                      scripts.
+                    required:
+                    - since
+                    - marks
+                    properties:
+                      since:
+                        type: string
+                        description: RFC 3339, with milliseconds.
+                      suspendedMilliseconds:
+                        type: integer
+                        description: Milliseconds of all suspensions that are over.
+                      suspendedSince:
+                        type: string
+                        description: RFC 3339, with milliseconds; while it is set, the account stands still.
+                      attempt:
+                        type: integer
+                        description: The attempt that completed the newest step; while it trains, the time between its steps
+                          is kept.
+                      marks:
+                        type: array
+                        description: The first two, two for each ten minutes of the last hour, and the newest ones; what lies
+                          between is taken from a line.
+                        minItems: 1
+                        maxItems: 24
+                        items:
+                          type: object
+                          description: One moment at which a step of the lineage was seen completed.
+                          required:
+                          - step
+                          - elapsedMilliseconds
+                          - productiveMilliseconds
+                          properties:
+                            step:
+                              type: integer
+                            elapsedMilliseconds:
+                              type: integer
+                              description: Milliseconds since the account began, those in which the job was suspended left
+                                out.
+                            productiveMilliseconds:
+                              type: integer
+                              description: Milliseconds until then that went into steps of the lineage.
+                  budget:
+                    type: object
+                    description: The restarts that count toward watchdog.restarts.max.
+                    required:
+                    - times
+                    properties:
+                      times:
+                        type: array
+                        description: RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the
+                          latest one, oldest first.
+                        maxItems: 1001
+                        items:
+                          type: string
+                  correlatedFailure:
+                    type: object
+                    description: The backoff that the job has used for failures that it shared with other jobs in its namespace.
+                    required:
+                    - backoffSeconds
+                    - lastRestartTime
+                    - step
+                    properties:
+                      backoffSeconds:
+                        type: integer
+                        description: Total so far. Once it reaches the operator's limit, failures count toward the job's restart
+                          limits again.
+                      lastRestartTime:
+                        type: string
+                        description: When the job last restarted after a correlated failure, in RFC 3339 format.
+                      step:
+                        type: integer
+                        description: The last completed step at that time.
+                  phaseDurations:
+                    type: array
+                    description: The measured phase durations from which hang timeouts are computed.
+                    maxItems: 16
+                    items:
+                      type: object
+                      description: 'How long ranks stay in one place in a phase: 99 of 100 movements were quicker.'
+                      required:
+                      - phase
+                      - p99Milliseconds
+                      properties:
+                        phase:
+                          type: string
+                          description: The current activity of a rank. Progress records store the index of a member, so add
+                            new members at the end.
+                          enum:
+                          - init
+                          - compile
+                          - restore
+                          - step
+                          - eval
+                          - checkpoint
+                          - data
+                          - exit
+                          - profile
+                          - script
+                        p99Milliseconds:
+                          type: integer
+                  phaseDurationsHash:
+                    type: string
+                    description: Hash of the settings that the phase durations were measured with, such as the model, world
+                      size and image.
+                  diagnosticsRequestId:
+                    type: integer
+                    description: The ID of the latest request to the agents to collect diagnostics.
+                  diagnosticsRequestTime:
+                    type: string
+                    description: When the operator requested diagnostics for the current stall, in RFC 3339 format.
+                  handledRestartRequest:
+                    type: string
+                    description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
+                    maxLength: 64
+                  podTemplateHash:
+                    type: string
+                    description: Hash of the pod template and image at the time the attempt's pods were first created.
         x-kubernetes-validations:
         - rule: self.metadata.name.size() <= 50
           message: 'metadata.name must not be longer than 50 characters: pod names are made from it; shorten it'
@@ -2574,12 +2600,12 @@ spec:
           message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or,
             when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
-        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.every)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.every))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.every)) || self.spec.checkpoint.every == oldSelf.spec.checkpoint.every))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'checkpoint.every may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
+            oldSelf.spec.checkpoint.everySteps)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
+          message: 'checkpoint.everySteps may change only while the job is suspended; set runPolicy.suspend: true and wait
+            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
@@ -2609,11 +2635,11 @@ spec:
           message: 'training.rankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.measureRanks)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.measureRanks))
-            && (!(has(self.spec.training) && has(self.spec.training.measureRanks)) || self.spec.training.measureRanks == oldSelf.spec.training.measureRanks))
-            || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.measureRanks may change only while the job is suspended; set runPolicy.suspend: true and wait
+        - rule: ((has(self.spec.training) && has(self.spec.training.autoRankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.autoRankWeights))
+            && (!(has(self.spec.training) && has(self.spec.training.autoRankWeights)) || self.spec.training.autoRankWeights
+            == oldSelf.spec.training.autoRankWeights)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
+            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
+          message: 'training.autoRankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
             for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientAccumulation)) == (has(oldSelf.spec.training)
@@ -2666,12 +2692,13 @@ spec:
           message: 'training.gradientClipping may change only while the job is suspended; set runPolicy.suspend: true and
             wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.balanceFactor)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.balanceFactor))
-            && (!(has(self.spec.training) && has(self.spec.training.balanceFactor)) || self.spec.training.balanceFactor ==
-            oldSelf.spec.training.balanceFactor)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
-            == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.balanceFactor may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+        - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
+            has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
+            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || (has(oldSelf.status)
+            && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
+            == 'InvalidSpec'))
+          message: 'training.auxLossCoefficient may change only while the job is suspended; set runPolicy.suspend: true and
+            wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
@@ -2708,11 +2735,11 @@ spec:
           message: 'training.profile may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.logFiles)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.logFiles))
-            && (!(has(self.spec.training) && has(self.spec.training.logFiles)) || self.spec.training.logFiles == oldSelf.spec.training.logFiles))
+        - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
+            && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.logFiles may change only while the job is suspended; set runPolicy.suspend: true and wait for
+          message: 'training.trackers may change only while the job is suspended; set runPolicy.suspend: true and wait for
             it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))

@@ -28,10 +28,10 @@ COLUMNS = (
     ("Reason", "string", ".status.reason", 0),
     ("Ready", "string", ".status.ready", 0),
     ("Restarts", "integer", ".status.restarts.total", 0),
-    ("Step", "integer", ".status.step", 0),
+    ("Step", "integer", ".status.progress.step", 0),
     ("Age", "date", ".metadata.creationTimestamp", 0),
-    ("Loss", "string", ".status.loss", 1),
-    ("Tokens/s", "integer", ".status.tokensPerSecond", 1),
+    ("Loss", "string", ".status.progress.loss", 1),
+    ("Tokens/s", "integer", ".status.progress.tokensPerSecond", 1),
     ("Message", "string", ".status.message", 1),
 )
 

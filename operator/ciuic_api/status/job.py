@@ -1,7 +1,10 @@
 """`DeepSeekJob.status`: what the operator persists. Together with pods, agents' reports and S3 it is all the state there is."""
 
 import enum
-from typing import Annotated
+from typing import Annotated, Any
+
+from pydantic import Field, GetJsonSchemaHandler, model_validator
+from pydantic.alias_generators import to_camel
 
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -17,6 +20,8 @@ MAX_FINDINGS = 4
 MAX_FAILURE_HISTORY = 20
 """Room for the LEDGER_KEPT newest failures and for the older ones that limits still depend on."""
 MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
+
+DiagnosticsURI = Annotated[str | None, Field(alias="diagnosticsURI"), Truncated(1280)]
 
 
 class State(enum.StrEnum):
@@ -104,7 +109,7 @@ class Failure(Schema):
     """When it was seen."""
     attempt: int = 0
     """The attempt that failed."""
-    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: DiagnosticsURI = None
     """Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot."""
     detected_seconds: int | None = None
     """From the failure to seeing it."""
@@ -148,7 +153,7 @@ class FailureRecord(Schema):
     """The ranks had moved on before they were ended: there was no need."""
     recovered: bool = False
     """A step was completed again. Stays false where the next failure, or a suspension, cut the recovery short."""
-    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: DiagnosticsURI = None
     """Where it is kept, once another failure has taken the place of this one in `lastFailure`."""
 
 
@@ -251,7 +256,7 @@ class Condition(Schema):
     """Where it is so, of several places the first; absent: of the whole job."""
     rank: int | None = None
     node: str | None = None
-    diagnostics_uri: Annotated[str | None, Truncated(1280)] = None
+    diagnostics_uri: DiagnosticsURI = None
     """Of ranks that stand still: where their stacks are kept."""
     findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
     """Stable identifiers of the problems in the message. They prevent repeated alerts for the same problem."""
@@ -259,86 +264,155 @@ class Condition(Schema):
     observed_generation: int = 0
 
 
-class JobStatus(Schema):
-    observed_generation: int = 0
-    state: State = State.PENDING
-    state_since: str | None = None
-    """When `state` last changed."""
-    reason: str = ""
-    message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
-    attempt: int = 0
-    """Life of the whole process group that is directed now; only grows within the run."""
-    ranks_started: bool = False
-    """The agents of `attempt` have been told to run. Persisted before they are told."""
-    parent: int | None = None
-    """The attempt whose checkpoints this one continues."""
-    restored: CheckpointRef | None = None
-    """What `attempt` started from; absent: step 0."""
-    lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
-    """Newest links of the chain of attempts that were released; older ones are in S3."""
-    rollback: PendingRollback | None = None
-    rollbacks: int = 0
-    """How often the job went back to an older checkpoint because the model's numbers went wrong."""
-    skipped_steps: int = 0
-    """Completed steps on the lineage whose update was not applied."""
-    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
-    """Checkpoints that could not be restored, and are not used again."""
-    next_incarnation: int = 0
-    """Number of the next pod. Persisted before the pod is created."""
+class TrainingProgress(Schema):
+    """Training progress and efficiency."""
+
     step: int | None = None
-    """Absent: not known yet, or a command, whose steps are not known."""
+    """The current optimizer step. Absent until the ranks report one."""
     total_steps: int | None = None
+    """The step at which training ends. Absent for custom scripts."""
     highest_step: int = 0
     """Highest step that all ranks have completed. It goes down when the job restarts from an earlier checkpoint."""
-    min_uptime_reached: bool = False
-    """Ranks have run for ten minutes on end: of a command, whose steps are not known, it is all that speaks for it."""
     loss: str | None = None
+    """The latest training loss."""
     eval_loss: str | None = None
+    """The latest evaluation loss."""
     tokens_per_second: int | None = None
+    """Training throughput of the whole job."""
     eta_seconds: int | None = None
-    ready: str = ""
-    """Pods whose agent is connected, of all: `7/8`."""
-    spares: str | None = None
-    """Spare pods that could take a slot at once, of those wanted: `1/1`. Absent: none is wanted."""
-    restarts: RestartCounts = RestartCounts()
+    """Estimated time until training finishes."""
+    skipped_steps: int = 0
+    """Number of completed steps whose optimizer update was skipped."""
+    lost_steps: int = 0
+    """Total number of completed steps that had to be repeated after restarts."""
+    rollbacks: int = 0
+    """Number of rollbacks to an older checkpoint because training diverged."""
+    ettr: str | None = None
+    """Effective training time ratio, such as `0.973`: the time spent on steps that were not lost, divided by the time
+    since the ranks first started. Suspensions are excluded."""
+    ettr_last_hour: str | None = None
+    """The effective training time ratio over the last hour."""
+
+
+class CheckpointStatus(Schema):
+    """The checkpoints that the job has written, restored or quarantined."""
+
     last_checkpoint: ObservedCheckpoint | None = None
-    """Newest checkpoint that every slot holds in memory, or that is in S3."""
+    """The latest complete checkpoint, either in the memory of all pods or in S3."""
     last_committed: ObservedCheckpoint | None = None
-    """Newest manifest in S3 that the attempt could go on from. While it is set, the job never starts at step 0."""
-    last_failure: Failure | None = None
+    """The latest checkpoint in S3 that the job can resume from. While it is set, the job never restarts at step 0."""
+    restored: CheckpointRef | None = None
+    """The checkpoint that the current attempt started from. Absent if it started at step 0."""
+    quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
+    """Checkpoints that could not be restored and are not used again."""
+
+
+class InternalState(Schema):
+    """Bookkeeping of the operator. Unstable: these fields can change in any release, so do not depend on them."""
+
+    ranks_started: bool = False
+    """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
+    parent: int | None = None
+    """The attempt that the current attempt continues from."""
+    lineage: Annotated[tuple[LineageLink, ...], Truncated(MAX_LINEAGE_LINKS)] = ()
+    """The most recent attempts that led to the current one. Older ones are recorded in S3."""
+    rollback: PendingRollback | None = None
+    next_incarnation: int = 0
+    """The serial number of the next pod. It is persisted before the pod is created."""
+    min_uptime_reached: bool = False
+    """Whether the ranks have run for 10 minutes without interruption. This counts as progress for a custom script."""
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
-    failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
-    """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
     goodput: Goodput | None = None
-    """What ETTR is reckoned from. Of the built-in trainer only: the steps of a script are not known."""
-    ettr: str | None = None
-    """Share of the time since ranks were first let go, suspensions left out, that went into steps the model has: `0.973`."""
-    ettr_last_hour: str | None = None
-    """The same of the last hour."""
-    lost_steps: int = 0
-    """Steps that were completed and had to be done again, all restarts together."""
+    """The timing data from which the effective training time ratio is computed. Absent for custom scripts."""
     budget: RestartBudget | None = None
     correlated_failure: CorrelatedFailure | None = None
-    backoff: RestartBackoff | None = None
-    """While it is set, what failed waits for its restart."""
-    excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
-    """Nodes that pods keep off after failures there; those of the annotation ciuic.io/avoid-nodes are beside it."""
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
-    """What deadlines are computed from."""
+    """The measured phase durations from which hang timeouts are computed."""
     phase_durations_hash: str = ""
-    """Digest of what the paces belong to: another model, world or image has others."""
-    slow_rank: SlowRank | None = None
+    """Hash of the settings that the phase durations were measured with, such as the model, world size and image."""
     diagnostics_request_id: int = 0
-    """Of the newest evidence that agents were asked for."""
+    """The ID of the latest request to the agents to collect diagnostics."""
     diagnostics_request_time: str | None = None
-    """Since when agents are asked for it, because no rank moves."""
+    """When the operator requested diagnostics for the current stall, in RFC 3339 format."""
     handled_restart_request: Annotated[str, Truncated(64)] = ""
-    """Value of the annotation ciuic.io/restarted-at that ranks were restarted for, or had not run yet for."""
+    """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
+    pod_template_hash: str | None = None
+    """Hash of the pod template and image at the time the attempt's pods were first created."""
+
+
+STATUS_GROUPS: dict[str, type[Schema]] = {
+    "progress": TrainingProgress,
+    "checkpoints": CheckpointStatus,
+    "internal": InternalState,
+}
+"""The fields that JobStatus inherits from each of these classes are nested under the given key in the Kubernetes API."""
+_GROUP_BY_KEY = {to_camel(name): group for group, model in STATUS_GROUPS.items() for name in model.model_fields}
+
+
+def group_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return camelCase status fields nested as in the Kubernetes API, for example `loss` under `progress`."""
+    nested = {key: value for key, value in fields.items() if key not in _GROUP_BY_KEY}
+    for key, value in fields.items():
+        if key in _GROUP_BY_KEY:
+            nested.setdefault(_GROUP_BY_KEY[key], {})[key] = value
+    return nested
+
+
+class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
+    """The observed state of the job."""
+
+    observed_generation: int = 0
+    """The metadata.generation that this status is based on."""
+    state: State = State.PENDING
+    state_since: str | None = None
+    """When `state` last changed, in RFC 3339 format."""
+    reason: str = ""
+    """A machine-readable reason for the state. See docs/reasons.md."""
+    message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
+    """A human-readable explanation of the state."""
+    attempt: int = 0
+    """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
+    ready: str = ""
+    """Pods with a connected agent out of all rank pods, such as `7/8`."""
+    spares: str | None = None
+    """Ready spare pods out of those requested, such as `1/1`. Absent if none are requested."""
+    restarts: RestartCounts = RestartCounts()
+    last_failure: Failure | None = None
+    failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
+    """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""
+    backoff: RestartBackoff | None = None
+    excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_TERMINATING_NODES)] = ()
+    """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
+    slow_rank: SlowRank | None = None
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect only after the job is suspended and resumed."""
-    pod_template_hash: str | None = None
-    """Of podTemplate and image when the attempt's pods were first created."""
     start_time: str | None = None
+    """When the job was started or last resumed, in RFC 3339 format."""
     completion_time: str | None = None
+    """When the job completed or failed, in RFC 3339 format."""
     conditions: Annotated[tuple[Condition, ...], Truncated(24)] = ()
+    """The conditions of the job. See docs/reasons.md."""
+
+    def to_json(self) -> dict[str, Any]:
+        return group_fields(super().to_json())
+
+    @model_validator(mode="before")
+    @classmethod
+    def _flatten_groups(cls, data: Any) -> Any:
+        if not isinstance(data, dict):
+            return data
+        fields = dict(data)
+        for group in STATUS_GROUPS:
+            if isinstance(fields.get(group), dict):
+                fields.update(fields.pop(group))
+        return fields
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, core_schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:
+        schema = handler.resolve_ref_schema(handler(core_schema))
+        properties = group_fields(schema["properties"])
+        for group, model in STATUS_GROUPS.items():
+            properties[group] = {"type": "object", "description": model.__doc__, "properties": properties.pop(group)}
+        schema["properties"] = properties
+        return schema

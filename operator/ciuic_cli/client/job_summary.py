@@ -119,7 +119,7 @@ class Snapshot:
 
 def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
     spec, status, metadata = job.get("spec", {}), job.get("status") or {}, job["metadata"]
-    counts, restored = status.get("restarts") or {}, status.get("restored")
+    counts, restored = status.get("restarts") or {}, status.get("checkpoints", {}).get("restored")
     return Snapshot(
         namespace=metadata["namespace"],
         name=metadata["name"],
@@ -129,34 +129,38 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
         reason=status.get("reason", ""),
         message=status.get("message") or "the operator has not seen this job yet",
         attempt=status.get("attempt", 0),
-        released=status.get("released", False),
+        released=status.get("internal", {}).get("ranksStarted", False),
         restored=f"{restored['step']}.a{restored['attempt']}" if restored else "",
         watchdog=watched(job),
         scripted="command" in spec,
-        step=status.get("step", 0),
-        total_steps=status.get("totalSteps") or ((spec.get("training") or {}).get("steps") if status else None),
-        loss=status.get("loss"),
-        eval_loss=status.get("evalLoss"),
-        tokens_per_second=status.get("tokensPerSecond"),
-        eta_seconds=status.get("etaSeconds"),
+        step=status.get("progress", {}).get("step", 0),
+        total_steps=status.get("progress", {}).get("totalSteps")
+        or ((spec.get("training") or {}).get("steps") if status else None),
+        loss=status.get("progress", {}).get("loss"),
+        eval_loss=status.get("progress", {}).get("evalLoss"),
+        tokens_per_second=status.get("progress", {}).get("tokensPerSecond"),
+        eta_seconds=status.get("progress", {}).get("etaSeconds"),
         ready=status.get("ready", ""),
         restarts=counts.get("total", 0),
         restarts_after_failures=counts.get("software", 0) + counts.get("hardware", 0),
         disruptions=counts.get("disruption", 0),
-        ettr=status.get("ettr"),
-        ettr_last_hour=status.get("ettrLastHour"),
-        lost_steps=status.get("lostSteps", 0),
-        last_checkpoint=_checkpoint(status.get("lastCheckpoint")),
-        last_committed=_checkpoint(status.get("lastCommitted")),
+        ettr=status.get("progress", {}).get("ettr"),
+        ettr_last_hour=status.get("progress", {}).get("ettrLastHour"),
+        lost_steps=status.get("progress", {}).get("lostSteps", 0),
+        last_checkpoint=_checkpoint(status.get("checkpoints", {}).get("lastCheckpoint")),
+        last_committed=_checkpoint(status.get("checkpoints", {}).get("lastCommitted")),
         last_failure=_failure(status.get("lastFailure")),
         keeps_off=tuple(_keeps_off(job, status)),
         warnings=tuple(_warnings(status)),
         since=_time(status.get("stateSince")),
         started=min(
-            filter(None, map(_time, (status.get("startedAt"), (status.get("account") or {}).get("since")))),
+            filter(
+                None,
+                map(_time, (status.get("startTime"), (status.get("internal", {}).get("goodput") or {}).get("since"))),
+            ),
             default=None,
         ),
-        finished=_time(status.get("finishedAt")),
+        finished=_time(status.get("completionTime")),
         pods=tuple(sorted((_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
     )
 
@@ -170,10 +174,10 @@ def _keeps_off(job: Json, status: Json) -> Iterator[str]:
 def describe_excluded_nodes(status: Json) -> dict[str, str]:
     """Describe each node that the operator has excluded, by node name."""
     descriptions = {}
-    for one in status.get("avoided") or ():
+    for one in status.get("excludedNodes") or ():
         until = one["until"].replace("T", " ").removesuffix("Z")
         last = "" if one.get("required", True) else "; no other node took the pod, so it is the last choice"
-        descriptions[one["node"]] = f"{one['node']} until {until} UTC: {one['why']}{last}"
+        descriptions[one["node"]] = f"{one['node']} until {until} UTC: {one['message']}{last}"
     return descriptions
 
 

@@ -316,5 +316,7 @@ def _said(error: client.ApiException) -> str:
 def _belongs_to(pod: Json, job: Json) -> bool:
     labels = pod["metadata"]["labels"]
     incarnation = labels.get(LABEL_INCARNATION, "")
-    issued = incarnation.isdecimal() and int(incarnation) < (job.get("status") or {}).get("nextIncarnation", 0)
+    issued = incarnation.isdecimal() and int(incarnation) < (job.get("status") or {}).get("internal", {}).get(
+        "nextIncarnation", 0
+    )
     return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

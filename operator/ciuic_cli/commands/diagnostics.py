@@ -57,12 +57,12 @@ def failures(job: Json) -> list[Json]:
     status: Json = job.get("status") or {}
     if status.get("reason") == Reason.STALLED:
         conditions = {one["type"]: one for one in status.get("conditions", ())}
-        place = conditions.get(ConditionKind.STALLED, {}).get("evidence")
-        return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "evidence": place}]
+        place = conditions.get(ConditionKind.STALLED, {}).get("diagnosticsURI")
+        return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "diagnosticsURI": place}]
     failure: Json | None = status.get("lastFailure")
     if not failure:
         raise CliError(f"nothing has failed in {job['metadata']['name']}")
-    return [failure, *(one for one in reversed(status.get("ledger", ())) if one.get("evidence"))]
+    return [failure, *(one for one in reversed(status.get("failureHistory", ())) if one.get("diagnosticsURI"))]
 
 
 def printing(attempt: int) -> tuple[str, ...]:
@@ -133,7 +133,7 @@ def _main_thread(rank: Json) -> tuple[str, ...]:
 
 
 def _call(collective: Json) -> str:
-    return f"{collective['operation']} {collective['number']}{', which is over' if collective['over'] else ''}"
+    return f"{collective['operation']} {collective['number']}{', which is over' if collective['completed'] else ''}"
 
 
 def told(ranks: Sequence[int]) -> str:

@@ -23,7 +23,7 @@ UNKNOWN = "-"
 def history_view(job: Json) -> RenderableType:
     """`job` is the object as the API server has it."""
     status = job.get("status") or {}
-    ledger = status.get("ledger") or []
+    ledger = status.get("failureHistory") or []
     name = Text.assemble((job["metadata"]["name"], "bold"), "  ")
     scripted = "command" in (job.get("spec") or {})
     if not ledger:
@@ -49,10 +49,10 @@ def totals(status: Json, scripted: bool) -> str:
     said = [
         f"restarts {counts.get('total', 0)} ({counts.get('software', 0) + counts.get('hardware', 0)} after failures,"
         f" {counts.get('disruption', 0)} after disruptions)",
-        *([f"{counts['mistaken']} mistaken"] if counts.get("mistaken") else []),
-        *([] if scripted else [f"{status.get('lostSteps', 0):,} steps lost"]),
+        *([f"{counts['falsePositive']} mistaken"] if counts.get("falsePositive") else []),
+        *([] if scripted else [f"{status.get('progress', {}).get('lostSteps', 0):,} steps lost"]),
     ]
-    share = ettr(status.get("ettr"), status.get("ettrLastHour"))
+    share = ettr(status.get("progress", {}).get("ettr"), status.get("progress", {}).get("ettrLastHour"))
     return "  ·  ".join([*said, *([f"ETTR {share}"] if share else [])])
 
 
@@ -68,7 +68,7 @@ def _percent(share: str) -> str:
 
 
 def _class(entry: Json) -> str:
-    if not entry.get("counted", True):
+    if not entry.get("countsTowardLimit", True):
         return "disruption"
     return "hardware" if entry.get("reason") in HARDWARE_REASONS else "software"
 
@@ -83,7 +83,7 @@ def _failures(ledger: list[Json], status: Json, scripted: bool) -> Table:
             str(number),
             _when(entry),
             Text(entry.get("reason", ""), "yellow" if entry.get("recovered") else "red"),
-            _class(entry) + (", mistaken" if entry.get("mistaken") else ""),
+            _class(entry) + (", mistaken" if entry.get("falsePositive") else ""),
             _who(entry),
             _then(entry, status, newest=number == len(ledger), scripted=scripted),
             UNKNOWN if lost is None else f"{lost:,}",

@@ -127,7 +127,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
             pods_removed = inactive and kind is not AlertKind.CHECKPOINT_STALE
             attempt_ended = after.attempt != before.attempt or not before.ranks_started
             quiet = pods_removed or (attempt_ended and kind in PER_ATTEMPT_KINDS)
-            resolution = partial(alert, over=True, quiet=quiet, message="")
+            resolution = partial(alert, resolved=True, quiet=quiet, message="")
             yield resolution(kind=kind, reason=str(kind), step=step, checkpoint_step=committed)
     if after.state in TERMINAL and before.state is not after.state:
         # After a resume the first is anew.
@@ -200,7 +200,7 @@ def _get_detail_fields(source: Failure | Condition) -> dict[str, Any]:
         "slot": source.slot,
         "rank": source.rank,
         "node": source.node,
-        "evidence": source.diagnostics_uri,
+        "diagnostics_uri": source.diagnostics_uri,
     }
 
 

@@ -74,12 +74,12 @@ PROGRESS_FIELDS = (
     "slow_rank",
     "last_checkpoint",
     "last_committed",
-    "account",
+    "goodput",
     "ettr",
     "ettr_last_hour",
 )
 """A status that differs in these alone waits for its turn; any other difference is written at once."""
-PERSISTED_FIELDS = ("attempt", "released", "next_incarnation")
+PERSISTED_FIELDS = ("attempt", "ranks_started", "next_incarnation")
 """A difference in these is never acted on before it is written, whatever the plan says of its urgency."""
 
 

@@ -30,7 +30,7 @@ class Finding:
 
     @property
     def key(self) -> str:
-        """The identifier of this finding in the LogRule condition."""
+        """The identifier of this finding in the LogRuleTriggered condition."""
         return self.rule.name if self.rank is None else f"{self.rule.name}/{self.rank}"
 
 

@@ -77,7 +77,7 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
         )
         blamed = slot if job.pod_name(RANK) in message else None
         return replace(nothing, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
-    entries = [one for one in status["ledger"] if attempt <= one["attempt"] <= last]
+    entries = [one for one in status["failureHistory"] if attempt <= one["attempt"] <= last]
     first, stages = entries[0], _stages(entries[-1])
     struck_at = at or moment(first["failedAt"])
     decided_at = moment(first["failedAt"]) + sum(_stages(first)[:2])
@@ -133,11 +133,11 @@ def _stages(entry: dict[str, Any]) -> list[float]:
 
 
 def _paces(status: dict[str, Any]) -> set[str]:
-    return {one["phase"] for one in status.get("paces", ())}
+    return {one["phase"] for one in status.get("internal", {}).get("phaseDurations", ())}
 
 
 def _is_over(status: dict[str, Any], attempt: int) -> bool:
-    return any(one["attempt"] == attempt and one.get("recovered") for one in status.get("ledger", ()))
+    return any(one["attempt"] == attempt and one.get("recovered") for one in status.get("failureHistory", ()))
 
 
 def camel(name: str) -> str:
@@ -197,7 +197,7 @@ def main() -> None:
                 for case in cases:
                     job.wait("the pace of a step is known", lambda status: "step" in _paces(status))
                     between = STEPS_BETWEEN[isinstance(case, Case) and case.replaces]
-                    job.wait_step(int(job.status().get("highestStep") or 0) + between)
+                    job.wait_step(int(job.status().get("progress", {}).get("highestStep") or 0) + between)
                     done = endure(job, case) if isinstance(case, Trouble) else inject(job, case)
                     with writing:
                         add(record, done, made)

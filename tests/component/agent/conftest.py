@@ -77,7 +77,7 @@ def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
         only_news: bool = False,
         **changes: Any,
     ) -> AgentProcess:
-        fields = {"job_uid": JOB_UID, "incarnation": incarnation, "hub_url": hub.url, "prefork": prefork} | changes
+        fields = {"job_uid": JOB_UID, "incarnation": incarnation, "server_url": hub.url, "prefork": prefork} | changes
         if prefork and "command" in changes:
             forked = str(RANK_SCRIPT.with_name("forked_rank.py"))
             fields["command"] = tuple(forked if part == str(RANK_SCRIPT) else part for part in changes["command"])

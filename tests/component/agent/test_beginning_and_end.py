@@ -38,7 +38,7 @@ async def test_its_end_waits_for_no_name_server(new_agent: NewAgent, tmp_path: P
     asked = tmp_path / "asked"
     (tmp_path / "sitecustomize.py").write_text(NO_NAMES)
     paths = os.pathsep.join((str(tmp_path), os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path)))
-    agent = new_agent(hub_url="ws://hub.nowhere:1/agent", environment={"PYTHONPATH": paths, "ASKED": str(asked)})
+    agent = new_agent(server_url="ws://hub.nowhere:1/agent", environment={"PYTHONPATH": paths, "ASKED": str(asked)})
     await eventually("it asks where the operator is", asked.exists)
     assert agent.process is not None
     agent.process.terminate()

@@ -68,7 +68,9 @@ class Job:
         """Each rank has completed its step, and a copy of it is in memory."""
         self.until(*steps)
         for slot, step in enumerate(steps):
-            await self.told(slot, f"step {step}", lambda r, s=step: s in {checkpoint.step for checkpoint in r.held})
+            await self.told(
+                slot, f"step {step}", lambda r, s=step: s in {checkpoint.step for checkpoint in r.local_checkpoints}
+            )
 
     def beside(self, attempt: int, slot: int) -> dict[str, Any]:
         """What else the directives of an attempt say."""
@@ -177,7 +179,7 @@ async def test_a_pod_that_ends_after_a_crash_saves_its_part(
     drained = job.agents[1]
     assert drained.process is not None
     drained.process.terminate()
-    await job.told(1, "its end", lambda r: r.ending)
+    await job.told(1, "its end", lambda r: r.terminating)
     for slot, agent in enumerate(job.agents):
         await hub.say(agent.incarnation, quiet(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1)))
     await eventually("step 3 is committed", lambda: "manifests/3.a1.json" in s3.objects())

@@ -36,7 +36,7 @@ class Neighbours(Job):
             report = self.hub.newest(incarnation)
             listener = report.listener if report else None
             neighbours.append(Peer(slot=other, incarnation=incarnation, listener=listener))
-        return {"neighbours": tuple(neighbours), "token": f"token of {attempt}"}
+        return {"peers": tuple(neighbours), "token": f"token of {attempt}"}
 
     async def here(self) -> None:
         for slot in self.slots:
@@ -51,7 +51,7 @@ class Neighbours(Job):
 
 
 def keeps(step: int) -> Any:
-    return lambda report: step in {checkpoint.step for checkpoint in report.kept}
+    return lambda report: step in {checkpoint.step for checkpoint in report.replica_checkpoints}
 
 
 async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has(
@@ -142,7 +142,9 @@ async def offered(
 
     def over() -> bool:
         keeper.offered(0, listener, msgspec.json.encode((checkpoint,)))
-        return checkpoint in keeper.kept() or any(f"{checkpoint} is not copied" in line for line in caplog.messages)
+        return checkpoint in keeper.replica_checkpoints() or any(
+            f"{checkpoint} is not copied" in line for line in caplog.messages
+        )
 
     await eventually(f"{checkpoint} is copied, or is not to be had", over)
 
@@ -172,7 +174,7 @@ async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, ca
             tier.prepare(len(shard), len(ranks))
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
         await offered(keeper, listening.listener, checkpoint, caplog)
-        assert keeper.kept() == (CheckpointId(1, 1),)
+        assert keeper.replica_checkpoints() == (CheckpointId(1, 1),)
     await listening.stop()
 
 

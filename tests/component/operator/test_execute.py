@@ -36,7 +36,7 @@ async def test_persist_comes_first() -> None:
     await cluster.carry_out(plan(*actions, urgent=True, next_incarnation=1))
     assert cluster.done[:2] == ["write status", "publish"]
     assert sorted(cluster.done[2:]) == ["create tiny-0-0", "delete job u", "delete old o 0"]
-    assert cluster.body["status"]["nextIncarnation"] == 1
+    assert cluster.body["status"]["internal"]["nextIncarnation"] == 1
 
 
 async def test_after_a_conflict_nothing_is_done() -> None:
@@ -65,7 +65,7 @@ async def test_a_job_that_is_being_deleted_gets_no_pods() -> None:
     assert cluster.done == ["write status"]
 
 
-@pytest.mark.parametrize("field", ["attempt", "next_incarnation", "released"])
+@pytest.mark.parametrize("field", ["attempt", "next_incarnation", "ranks_started"])
 async def test_numbers_are_persisted_whatever_the_plan_says_of_its_urgency(field: str) -> None:
     cluster = Cluster()
     execute = cluster.execute()
@@ -250,7 +250,7 @@ class TestCoalescing:
         assert wait == pytest.approx(PROGRESS_SECONDS - 4.9), "it comes back when its turn has come"
         cluster.now += wait
         await cluster.carry_out(plan(state=State.RUNNING, step=3), execute)
-        assert cluster.done.count("write status") == 2 and cluster.body["status"]["step"] == 3
+        assert cluster.done.count("write status") == 2 and cluster.body["status"]["progress"]["step"] == 3
 
     async def test_who_is_the_slowest_may_change_each_moment(self) -> None:
         cluster = Cluster()

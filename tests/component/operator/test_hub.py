@@ -338,10 +338,10 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"evidence": messages.Diagnostics(attempt=1)},
+        {"diagnostics": messages.Diagnostics(attempt=1)},
         {"gpu_faults": (messages.GpuFault(gpu=0, xid=79),)},
         {"rollback": messages.Rollback(message="The loss diverged.")},
-        {"ending": True},
+        {"terminating": True},
     ],
 )
 def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:

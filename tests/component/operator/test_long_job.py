@@ -53,7 +53,10 @@ async def test_pauses_are_no_hangs(
 
     def is_well() -> bool:
         status = seen()
-        return "lastCommitted" in status and (status["state"], status["ready"]) == ("Running", "2/2")
+        return "lastCommitted" in status.get("checkpoints", {}) and (status["state"], status["ready"]) == (
+            "Running",
+            "2/2",
+        )
 
     try:
         await operator.start()
@@ -69,7 +72,7 @@ async def test_pauses_are_no_hangs(
         await job.has_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         # Until the pace of a step is known its limit is ten minutes and more.
-        while "step" not in {pace["phase"] for pace in seen().get("paces", ())}:
+        while "step" not in {pace["phase"] for pace in seen().get("internal", {}).get("phaseDurations", ())}:
             pods.refresh_tokens()
             await asyncio.sleep(1.0)
         began = time.monotonic()
@@ -87,7 +90,7 @@ async def test_pauses_are_no_hangs(
         status = seen()
         assert status["attempt"] == 1 and status["restarts"]["total"] == 0
         stood = [message for reason, message in job.events() if reason == "Stalled"]
-        print(f"{minutes} minutes, {status['step']} steps, {len(stood)} times stalled, no restart")
+        print(f"{minutes} minutes, {status['progress']['step']} steps, {len(stood)} times stalled, no restart")
         assert not stood
     finally:
         pods.stop()

@@ -75,8 +75,8 @@ class Run:
     async def ends(self) -> float:
         """The loss on the held-out part."""
         status = await self._job.has("it completes", RUN_SECONDS, state="Complete")
-        assert status["step"] == STEPS
-        return float(status["evalLoss"])
+        assert status["progress"]["step"] == STEPS
+        return float(status["progress"]["evalLoss"])
 
     def records(self, kind: str) -> list[dict[str, Any]]:
         lines = self.pods.agents["tiny-0-0"].log.splitlines() if self.pods.agents else []
@@ -94,7 +94,7 @@ class Run:
 
     def quarantined(self) -> list[int]:
         """Steps of the checkpoints that could not be read."""
-        return [checkpoint["step"] for checkpoint in self._job.status().get("quarantined", [])]
+        return [checkpoint["step"] for checkpoint in self._job.status().get("checkpoints", {}).get("quarantined", [])]
 
     def kill_rank(self) -> None:
         """That of slot 1."""

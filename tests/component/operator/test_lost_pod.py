@@ -78,8 +78,8 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
         await job.has_pods("tiny-0-0", "tiny-1-2")
         pods.start()
         status = await job.has("it goes on", state="Running", attempt=2)
-        assert status["restored"] == {"step": saved.step, "attempt": saved.attempt}
-        assert status["ledger"][-1]["tier"] == "peer"
+        assert status["checkpoints"]["restored"] == {"step": saved.step, "attempt": saved.attempt}
+        assert status["failureHistory"][-1]["tier"] == "peer"
         (start,) = await eventually("ranks have it", lambda: records("start", attempt=2, rank=0))
         written = [int(one["parameters_digest"], 16) for one in records("checkpoint", attempt=1, step=saved.step)]
         assert len(written) == 2 and start["parameters_digest"] == f"{sum(written) % 2**64:016x}"

@@ -43,7 +43,7 @@ class Sources:
 
     def __post_init__(self) -> None:
         self.jobs = Jobs()
-        self.body.setdefault("status", {}).setdefault("nextIncarnation", 2)
+        self.body.setdefault("status", {}).setdefault("internal", {}).setdefault("nextIncarnation", 2)
         self.jobs.accept(self.body)
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
@@ -123,10 +123,10 @@ async def test_the_plain_facts() -> None:
 async def test_a_node_that_goes_is_looked_at_until_it_has_gone() -> None:
     """None of the job's pods is there any more."""
     avoided = [
-        {"node": "n1", "why": "", "until": "2026-12-01T00:00:00Z", "reason": reason}
+        {"node": "n1", "message": "", "until": "2026-12-01T00:00:00Z", "reason": reason}
         for reason in ("Terminating", "PodLost")
     ]
-    sources = Sources(job_body("u", 5, status={"avoided": [avoided[0], avoided[1] | {"node": "n2"}]}))
+    sources = Sources(job_body("u", 5, status={"excludedNodes": [avoided[0], avoided[1] | {"node": "n2"}]}))
     for name in ("n1", "n2"):
         node = Node(name=name, ready=True, unreachable=False, cordoned=True)
         sources.nodes.seen(NodeRecord(uid=name, version=1, node=node))
@@ -141,7 +141,7 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
         sources.pod("past-0-0", owner="past", job="past", spec={"nodeName": "free"}, status={"phase": "Succeeded"})
         sources.pod("forged", owner="nobody", job="x", spec={"nodeName": "free"})
         for name in ("other", "past"):
-            sources.jobs.accept(job_body(name, 5, name, status={"nextIncarnation": 1}))
+            sources.jobs.accept(job_body(name, 5, name, status={"internal": {"nextIncarnation": 1}}))
         states: dict[str, dict[str, Any]] = {
             "taken": {},
             "taken too": {},
@@ -158,11 +158,11 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
 
     def failure(minutes_ago: float) -> dict[str, Any]:
         at = timestamp(NOW - timedelta(minutes=minutes_ago))
-        return {"at": at, "reason": "RankKilled", "fingerprint": "x", "counted": True, "step": 1}
+        return {"at": at, "reason": "RankKilled", "fingerprint": "x", "countsTowardLimit": True, "step": 1}
 
     assert await free() == set()
-    assert await free(ledger=[failure(59)]) == {"free"}
-    assert await free(ledger=[failure(61)]) == set()
+    assert await free(failureHistory=[failure(59)]) == {"free"}
+    assert await free(failureHistory=[failure(61)]) == set()
     assert await free(GpuFault(gpu=0, xid=95)) == {"free"}
 
 
@@ -355,19 +355,25 @@ class TestUnreadable:
 
 async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
     sources = Sources()
-    failed = {"at": "2026-11-29T23:59:30Z", "reason": "RankKilled", "fingerprint": "k", "counted": True, "step": 1}
+    failed = {
+        "at": "2026-11-29T23:59:30Z",
+        "reason": "RankKilled",
+        "fingerprint": "k",
+        "countsTowardLimit": True,
+        "step": 1,
+    }
     running = {"state": "Running", "attempt": 1, "highestStep": 1}
-    backoff = {"since": "2026-11-29T23:59:30Z", "until": "2026-11-30T00:01:00Z", "why": "x"}
+    backoff = {"since": "2026-11-29T23:59:30Z", "until": "2026-11-30T00:01:00Z", "message": "x"}
     for number, told in enumerate(
         (
             running,
-            running | {"ledger": [failed]},
-            running | {"ledger": [failed | {"at": "2026-11-29T23:58:30Z"}]},
-            running | {"ledger": [failed | {"counted": False}]},
-            running | {"ledger": [failed], "highestStep": 0},
-            running | {"pause": backoff},
-            running | {"pause": backoff | {"since": "2026-11-29T23:58:30Z"}},
-            {"state": "Failed", "attempt": 1, "ledger": [failed]},
+            running | {"failureHistory": [failed]},
+            running | {"failureHistory": [failed | {"at": "2026-11-29T23:58:30Z"}]},
+            running | {"failureHistory": [failed | {"countsTowardLimit": False}]},
+            running | {"failureHistory": [failed], "highestStep": 0},
+            running | {"backoff": backoff},
+            running | {"backoff": backoff | {"since": "2026-11-29T23:58:30Z"}},
+            {"state": "Failed", "attempt": 1, "failureHistory": [failed]},
         )
     ):
         sources.jobs.accept(job_body(f"other-{number}", 5, f"other-{number}", status=told))

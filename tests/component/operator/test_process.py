@@ -31,7 +31,7 @@ async def test_from_apply_to_training_and_over_a_lost_rank(operator: OperatorPro
         assert reference["uid"] == owner["uid"] and reference["controller"] and not reference["blockOwnerDeletion"]
     job.agents["tiny-1-1"].lose_rank()
     status = await job.has("a new attempt", state="Running", attempt=2)
-    assert status["restarts"] == {"total": 1, "software": 1, "hardware": 0, "disruption": 0, "mistaken": 0}
+    assert status["restarts"] == {"total": 1, "software": 1, "hardware": 0, "disruption": 0, "falsePositive": 0}
     assert status["lastFailure"]["rank"] == 1
     assert job.uids() == before, "healthy pods stay"
     for agent in job.agents.values():
@@ -166,14 +166,14 @@ async def test_ended_around_the_creation_of_pods(operator: OperatorProcess, job:
     await operator.start()
     job.apply()
     assert await operator.ended() == crashing_operator.CRASH_EXIT_CODE
-    assert job.status()["nextIncarnation"] == 2
+    assert job.status()["internal"]["nextIncarnation"] == 2
     assert set(job.pods()) == (set() if point == "after-persist" else {"tiny-0-0", "tiny-1-1"})
     await operator.start()
     if point == "after-persist":
         await job.has_pods("tiny-0-2", "tiny-1-3")
     job.connect()
     status = await job.has("it runs", state="Running", attempt=1)
-    assert status["nextIncarnation"] == (4 if point == "after-persist" else 2)
+    assert status["internal"]["nextIncarnation"] == (4 if point == "after-persist" else 2)
     assert len(job.pods()) == 2, "nothing is started twice"
     await job.stop_agents()
 
@@ -190,7 +190,7 @@ async def test_ended_around_a_new_attempt(operator: OperatorProcess, job: LiveJo
         assert all(directive.attempt < 2 for agent in job.agents.values() for directive in agent.told)
     await operator.start()
     status = await job.has("attempt 2 runs", state="Running", attempt=2)
-    assert status["restarts"]["total"] == 1 and status["nextIncarnation"] == 2
+    assert status["restarts"]["total"] == 1 and status["internal"]["nextIncarnation"] == 2
     for agent in job.agents.values():
         runs = [directive.attempt for directive in agent.told if directive.run]
         assert sorted(set(runs)) == [1, 2], "no number is used twice, none is left out"

@@ -136,12 +136,12 @@ class TrainingJob:
 
     def wait_committed(self, step: int) -> dict[str, Any]:
         def holds(status: dict[str, Any]) -> bool:
-            return int((status.get("lastCommitted") or {}).get("step", 0)) >= step
+            return int((status.get("checkpoints", {}).get("lastCommitted") or {}).get("step", 0)) >= step
 
         return self.wait(f"step {step} is in S3", holds)
 
     def wait_step(self, step: int) -> dict[str, Any]:
-        return self.wait(f"step {step}", lambda status: int(status.get("highestStep") or 0) >= step)
+        return self.wait(f"step {step}", lambda status: int(status.get("progress", {}).get("highestStep") or 0) >= step)
 
     def pods(self) -> dict[int, dict[str, Any]]:
         """By slot, the newest that is not being deleted; spares have none."""
@@ -212,7 +212,7 @@ class TrainingJob:
 
     def run(self) -> Run:
         """All that rank 0 logged in JSON, in every pod of slot 0 that there was. The log may be behind the status."""
-        last = int(self.status().get("highestStep") or 0)
+        last = int(self.status().get("progress", {}).get("highestStep") or 0)
 
         def whole() -> Run | None:
             found = self._logged()
@@ -257,7 +257,7 @@ def _read(line: str, run: Run) -> None:
 def restarts(software: int = 0, disruption: int = 0) -> dict[str, int]:
     """As the status has them."""
     total = software + disruption
-    return {"total": total, "software": software, "hardware": 0, "disruption": disruption, "mistaken": 0}
+    return {"total": total, "software": software, "hardware": 0, "disruption": disruption, "falsePositive": 0}
 
 
 def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:

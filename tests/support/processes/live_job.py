@@ -62,7 +62,8 @@ class LiveJob:
         def matches() -> bool:
             seen.clear()
             seen.update(self.status())
-            return all(seen.get(name) == value for name, value in fields.items())
+            values = seen | seen.get("progress", {})
+            return all(values.get(name) == value for name, value in fields.items())
 
         try:
             await eventually(what, matches, seconds, pause=0.1)

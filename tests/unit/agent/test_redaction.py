@@ -91,8 +91,19 @@ def find_string_fields(name: str, kind: msgspec.inspect.Type) -> Iterator[str]:
 
 def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
     identifiers = {
-        *("address", "boot", "certificate", "cluster", "code", "contract", "frames", "group", "name", "namespace"),
-        *("operation", "pattern", "place", "process_state", "reason", "rendezvous", "uid"),
+        *(
+            "address",
+            "boot",
+            "certificate",
+            "cluster",
+            "code",
+            "compatibility_key",
+            "frames",
+            "group",
+            "name",
+            "namespace",
+        ),
+        *("operation", "pattern", "uri", "process_state", "reason", "rendezvous", "uid"),
     }
     fields = set(find_string_fields("", msgspec.inspect.type_info(Report)))
     assert fields - identifiers == redaction.REPORT_TEXT_FIELDS

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from ciuic_api.status.job import group_fields
 from ciuic_cli.client.job_summary import Snapshot, snapshot
 
 FOLDER = Path(__file__).parent / "recorded"
@@ -21,5 +22,10 @@ def recorded(name: str, spec: dict[str, Any] | None = None, **status: Any) -> Sn
     """A recording, with changes of spec and status."""
     found = copy.deepcopy(load(name))
     found["job"]["spec"].update(spec or {})
-    found["job"]["status"].update(status)
+    update_status(found["job"], **status)
     return snapshot(found["job"], found["pods"])
+
+
+def update_status(job: dict[str, Any], **fields: Any) -> None:
+    """Set camelCase status fields of a recorded job, each in the group that it belongs to."""
+    job["status"] = group_fields(job["status"] | fields)

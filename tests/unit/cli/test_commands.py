@@ -164,7 +164,7 @@ def test_restart(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"state": "Complete"}, "tiny is over (Complete); there is nothing to restart"),
         ({"state": "Suspended"}, "tiny is suspended; `kubectl deepseek resume tiny -n x` starts it"),
         (
-            {"state": "Pending", "reason": "Unschedulable", "released": False},
+            {"state": "Pending", "reason": "Unschedulable", "ranksStarted": False},
             "the ranks of tiny are about to start (Pending: Unschedulable); there is nothing to restart",
         ),
     ],
@@ -202,13 +202,13 @@ def test_avoid_node(monkeypatch: pytest.MonkeyPatch) -> None:
         "'Node 8' is no name of a node"
     )
     assert str(run(monkeypatch, api, "avoid-node", "tiny", "node8").exception).startswith("there is no node node8; ")
-    judged = {"node": "node2", "why": "a GPU was broken", "until": "2026-12-02T12:34:56Z"}
-    job["status"]["avoided"] = [judged]
+    judged = {"node": "node2", "message": "a GPU was broken", "until": "2026-12-02T12:34:56Z"}
+    job["status"]["excludedNodes"] = [judged]
     stays = "--undo does not change the operator's own judgement: node2 until 2026-12-02 12:34:56 UTC: a GPU was broken"
     assert said("node2", "--undo") == f"tiny is not asked to keep off node2 any more\n{stays}\n"
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] is None
     assert said("node2", "--undo") == f"{stays}\n"
-    job["status"]["avoided"] = [judged | {"required": False}]
+    job["status"]["excludedNodes"] = [judged | {"required": False}]
     assert said("node2", "--undo") == f"{stays}; no other node took the pod, so it is the last choice\n"
 
 
@@ -284,7 +284,7 @@ def test_evidence_for_who_may_not_read_the_store(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Cluster, "execute", lambda *_: (0, text))
     found = answers("restarting")
     job = found[f"GET {TINY}"][1]
-    job["status"]["lastFailure"]["evidence"] = "s3://ckpt/x/tiny/evidence/a1.json"
+    job["status"]["lastFailure"]["diagnosticsURI"] = "s3://ckpt/x/tiny/evidence/a1.json"
     job["spec"]["checkpoint"]["secretName"] = "keys"
     result = run(monkeypatch, Api(found), "evidence", "tiny")
     assert result.exit_code == 0 and "boom" in result.stdout, result.exception

@@ -40,7 +40,7 @@ def rank(number: int, threads: Sequence[Any], state: str = "S", **more: Any) -> 
     }
 
 
-CALL = {"group": "0", "number": 26, "operation": "all_reduce", "over": False}
+CALL = {"group": "0", "number": 26, "operation": "all_reduce", "completed": False}
 
 HUNG: list[dict[str, Any]] = [
     {"slot": 0, "ranks": [rank(n, WAITS) for n in range(4)], "pod": {"/proc/loadavg": "3.50 2 1 1/9 7"}},
@@ -155,9 +155,13 @@ def test_nothing_has_failed() -> None:
 
 def test_older_failures_are_there_where_the_newest_left_nothing() -> None:
     job = load("crash-loop")["job"]
-    ledger = [{"reason": "RankFailed", "attempt": 3, "evidence": "s3://b/a3/x"}, {"reason": "Hang"}, {"reason": "x"}]
-    job["status"] |= {"ledger": ledger, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
+    ledger = [
+        {"reason": "RankFailed", "attempt": 3, "diagnosticsURI": "s3://b/a3/x"},
+        {"reason": "Hang"},
+        {"reason": "x"},
+    ]
+    job["status"] |= {"failureHistory": ledger, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
     assert [one["reason"] for one in failures(job)] == ["PodDeleted", "RankFailed"]
-    stalled = {"type": "Stalled", "status": "True", "evidence": "s3://b/a5/y"}
+    stalled = {"type": "Stalled", "status": "True", "diagnosticsURI": "s3://b/a5/y"}
     job["status"] |= {"reason": "Stalled", "message": "stands", "attempt": 5, "conditions": [stalled]}
-    assert failures(job) == [{"reason": "Stalled", "message": "stands", "attempt": 5, "evidence": "s3://b/a5/y"}]
+    assert failures(job) == [{"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}]

@@ -17,7 +17,7 @@ RECOVERED = {
     "failedAt": "2026-11-30T23:34:42.500Z",
     "reason": "RankKilled",
     "fingerprint": "k",
-    "counted": True,
+    "countsTowardLimit": True,
     "step": 56,
     "slot": 1,
     "rank": 1,
@@ -33,7 +33,7 @@ UNDER_WAY = {
     "at": "2026-11-30T23:35:00Z",
     "reason": "NodeLost",
     "fingerprint": "n",
-    "counted": False,
+    "countsTowardLimit": False,
     "step": 90,
     "slot": 0,
     "node": "node0",
@@ -54,7 +54,9 @@ def lines(width: int = 120, **status: Any) -> list[str]:
 
 def test_failures_their_stages_and_the_totals() -> None:
     restarts = {"total": 2, "software": 1, "disruption": 1}
-    text = lines(ledger=[RECOVERED, UNDER_WAY], restarts=restarts, lostSteps=1201, ettr="0.973", ettrLastHour="0.9")
+    text = lines(
+        failureHistory=[RECOVERED, UNDER_WAY], restarts=restarts, lostSteps=1201, ettr="0.973", ettrLastHour="0.9"
+    )
     assert text == [
         "tiny  2 failures",
         "",
@@ -83,14 +85,16 @@ def test_failures_their_stages_and_the_totals() -> None:
     ],
 )
 def test_what_was_done(entry: dict[str, Any], status: dict[str, Any], then: str) -> None:
-    row = next(line for line in lines(**{"ledger": [entry], **status}) if line.startswith("1 "))
+    row = next(line for line in lines(**{"failureHistory": [entry], **status}) if line.startswith("1 "))
     assert row.split("node")[1][1:].strip().startswith(then + "  ")
 
 
 def test_a_script_is_started_again_and_nobody_knows_its_steps() -> None:
     job = copy.deepcopy(load("complete")["job"])
     job["spec"]["command"] = ["python", "own.py"]
-    job["status"]["ledger"] = [{name: value for name, value in RECOVERED.items() if name not in ("restored", "tier")}]
+    job["status"]["failureHistory"] = [
+        {name: value for name, value in RECOVERED.items() if name not in ("restored", "tier")}
+    ]
     screen = console(width=120, color_system=None)
     with screen.capture() as capture:
         screen.print(history_view(job), crop=False)
@@ -98,14 +102,18 @@ def test_a_script_is_started_again_and_nobody_knows_its_steps() -> None:
 
 
 def test_restarts_that_were_mistaken_are_said() -> None:
-    text = lines(ledger=[RECOVERED | {"mistaken": True}], restarts={"total": 1, "software": 1, "mistaken": 1})
+    text = lines(
+        failureHistory=[RECOVERED | {"falsePositive": True}], restarts={"total": 1, "software": 1, "falsePositive": 1}
+    )
     assert "software, mistaken" in text[3] and "1 mistaken" in text[-1]
 
 
 def test_older_failures_are_said_to_be_missing() -> None:
-    assert lines(ledger=[RECOVERED], restarts={"total": 12})[0] == "tiny  the newest failure"
+    assert lines(failureHistory=[RECOVERED], restarts={"total": 12})[0] == "tiny  the newest failure"
     last = [RECOVERED] * (RECENT_FAILURES - 1) + [UNDER_WAY]
-    assert lines(ledger=last, restarts={"total": 8})[0] == "tiny  the newest 8 failures", "the last was not restarted"
+    assert lines(failureHistory=last, restarts={"total": 8})[0] == "tiny  the newest 8 failures", (
+        "the last was not restarted"
+    )
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -115,7 +123,7 @@ def test_jobs_of_an_older_operator(name: str) -> None:
     with screen.capture() as capture:
         screen.print(history_view(job))
     text = capture.get()
-    assert ("nothing has failed" in text) == (not job["status"].get("ledger"))
+    assert ("nothing has failed" in text) == (not job["status"].get("failureHistory"))
     assert totals(job["status"], scripted="command" in job["spec"]) in " ".join(text.split("\n"))
 
 

@@ -75,8 +75,8 @@ def test_what_a_rank_said_is_shown_as_it_is() -> None:
 def test_nodes_that_pods_keep_off_are_shown_with_the_reason() -> None:
     body = load("running")["job"]
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
-    failed = {"why": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
-    body["status"]["avoided"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
+    failed = {"message": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
+    body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
     text = shown(snapshot(body, []), width=160)
     assert "keeps off    node7, as asked" in text
     assert (
@@ -88,7 +88,7 @@ def test_nodes_that_pods_keep_off_are_shown_with_the_reason() -> None:
 
 def test_from_where_is_told_when_ranks_were_let_go() -> None:
     body = load("running")["job"]
-    body["status"]["released"] = False
+    body["status"]["internal"]["ranksStarted"] = False
     assert "from step 0" not in shown(snapshot(body, []))
 
 

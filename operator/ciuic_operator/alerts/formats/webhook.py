@@ -39,7 +39,7 @@ def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
     _, first, command = text.next or ("", "", "")
     fields = {
         "kind": alert.kind,
-        "over": alert.resolved,
+        "resolved": alert.resolved,
         "severity": alert.severity,
         "namespace": alert.namespace,
         "job": alert.job,

@@ -188,7 +188,7 @@ def _stalled(world: World, status: JobStatus, message: str, fault: Fault | None 
         reason, place = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
         before = held(status, ConditionKind.STALLED)
         if before is not None and before.reason == Reason.STALLED:  # what was open is settled, and that is news
-            status, place = without(status, before), place | {"evidence": before.diagnostics_uri}
+            status, place = without(status, before), place | {"diagnostics_uri": before.diagnostics_uri}
     status = with_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **place)
     return say(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
 

@@ -22,7 +22,7 @@ def explained(world: World) -> Plan | None:
     dead = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
     if dead is None or (fault := pod_fault(world, dead.slot, dead)).reason is not Reason.STORAGE_EXCEEDED:
         return None
-    told = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counted": True}
+    told = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counts_toward_limit": True}
     why: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": fault.message})
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
     status = changed(

@@ -102,7 +102,7 @@ def recovering(**fields: Any) -> JobStatus:
         "attempt": 2,
         "reason": "Restoring",
         "restored": CheckpointRef(step=10, attempt=1),
-        "ledger": LEDGER,
+        "failure_history": LEDGER,
         "highest_step": 17,
         "restarts": RestartCounts(total=1, software=1),
     }

@@ -32,7 +32,7 @@ STORM = Fleet(jobs=9, failing=5)
 FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=62.0)
 
 
-FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counted": False, "site": True, "step": 0}
+FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counts_toward_limit": False, "correlated": True, "step": 0}
 """A failure that was the site's, in the ledger."""
 TRIED = status(highest_step=1, failure_history=(FailureRecord.model_validate(FREE | {"reason": "RankKilled"}),))
 """It failed a minute ago, and was restarted at once."""
@@ -101,7 +101,8 @@ def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
 
 
 @pytest.mark.parametrize(
-    ("fields", "backs_off"), [({}, False), ({"last_committed": committed(10)}, True), ({"proven": True}, True)]
+    ("fields", "backs_off"),
+    [({}, False), ({"last_committed": committed(10)}, True), ({"min_uptime_reached": True}, True)],
 )
 def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
     dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}

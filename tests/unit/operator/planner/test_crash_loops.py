@@ -113,11 +113,11 @@ def test_who_asks_for_a_restart_does_not_wait() -> None:
 @pytest.mark.parametrize(
     ("why", "before", "fields"),
     [
-        ("it has never got anywhere", {"highest_step": 0, "ledger": (failed(0, 0),)}, {"step": 0}),
+        ("it has never got anywhere", {"highest_step": 0, "failure_history": (failed(0, 0),)}, {"step": 0}),
         ("it got further in between", {}, {"step": 18}),
         ("another failure", {}, {"fingerprint": "cuda"}),
-        ("the first one", {"ledger": ()}, {}),
-        ("a script that failed alike long ago", {"ledger": (LONG_AGO,)}, {"command": ["x"]}),
+        ("the first one", {"failure_history": ()}, {}),
+        ("a script that failed alike long ago", {"failure_history": (LONG_AGO,)}, {"command": ["x"]}),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

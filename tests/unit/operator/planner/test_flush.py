@@ -46,7 +46,7 @@ MEMORY = ObservedCheckpoint(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30
 
 def prepares(persisted: JobStatus, suspend: bool = False, **fields: Any) -> World:
     """All ranks are gone, and every pod has checkpoint 90 in its memory. `fields` are of both reports."""
-    reports = {slot: quiet(slot, 2, **({"held": HELD} | fields)) for slot in (0, 1)}
+    reports = {slot: quiet(slot, 2, **({"local_checkpoints": HELD} | fields)) for slot in (0, 1)}
     return world(job(persisted, runPolicy={"suspend": suspend}), PODS, reports)
 
 

@@ -105,7 +105,7 @@ def many(situation: str, nodes: int) -> World:
     match situation:
         case "created":
             now, pods = FIRST, []
-        case "released":
+        case "ranks_started":
             now = restarting(last_committed=committed(10))
             reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
         case "a rank dies":

@@ -35,7 +35,7 @@ def test_warnings_hold_until_somebody_says_otherwise() -> None:
     def told(**fields: Any) -> dict[int, Report]:
         return {slot: trains(slot, **fields) for slot in (0, 1)}
 
-    ill = told(upload=UploadState(pending=1, failing_seconds=3600.0), shortages=("has 1 MiB of memory left",))
+    ill = told(upload=UploadState(pending=1, failing_seconds=3600.0), resource_pressure=("has 1 MiB of memory left",))
     before = planner.plan(world(job(status(last_committed=committed(10))), PODS, ill)).status
     assert conditions(before) >= {"CheckpointStale", "ResourcePressure"}
     after = planner.plan(new_operator(world(job(before), PODS))).status

@@ -40,7 +40,12 @@ def diverged(asked: Rollback) -> dict[int, Report]:
 
 
 def went_back(*steps: int) -> tuple[FailureRecord, ...]:
-    entry = {"at": "2026-11-30T11:58:00Z", "reason": "RolledBack", "fingerprint": "RolledBack", "counted": True}
+    entry = {
+        "at": "2026-11-30T11:58:00Z",
+        "reason": "RolledBack",
+        "fingerprint": "RolledBack",
+        "counts_toward_limit": True,
+    }
     return tuple(FailureRecord.model_validate(entry | {"step": step}) for step in steps)
 
 

@@ -104,7 +104,7 @@ JUST_NOW: Any = {"watched_seconds": 9.0, "seen_seconds_ago": 0.1, "first_seconds
 LONG_AGO: Any = {"watched_seconds": 99.0, "seen_seconds_ago": 25.0, "first_seconds_ago": 25.0}
 HOUR_AGO: Any = {"watched_seconds": 4000.0, "seen_seconds_ago": 3600.0, "first_seconds_ago": 3600.0}
 BEATS = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
-COLLECTED: Any = {"diagnostics_request_time": "2026-11-30T11:59:45Z", "evidence_number": 1}
+COLLECTED: Any = {"diagnostics_request_time": "2026-11-30T11:59:45Z", "diagnostics_request_id": 1}
 """Stacks were asked for, and are there or are not waited for any longer."""
 WAITED_FOR = LogObservation(name="beats", watched_seconds=61.0)
 
@@ -242,7 +242,7 @@ ONE_DEAD = {0: trains(0), 1: KILLED}
 
 _AT = "2026-11-30T11:59:58Z"
 ASKED_TO_END: dict[str, Any] = {
-    "ledger": (
+    "failure_history": (
         FailureRecord(
             at=_AT,
             reason="PodDeleted",

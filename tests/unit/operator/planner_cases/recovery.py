@@ -131,13 +131,17 @@ ROWS: tuple[Row, ...] = (
     ),
     Row(
         "the pod holds a newer checkpoint than S3",
-        unfit(RAN_BEFORE, 1, held=(checkpoint(16),)),
+        unfit(RAN_BEFORE, 1, local_checkpoints=(checkpoint(16),)),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("a newer checkpoint than S3")),
     ),
     Row(
         "S3 has none at all",
-        unfit(restarting(failure_history=ledger(17), state_since="2026-11-29T00:00:00Z"), 1, held=(checkpoint(16),)),
+        unfit(
+            restarting(failure_history=ledger(17), state_since="2026-11-29T00:00:00Z"),
+            1,
+            local_checkpoints=(checkpoint(16),),
+        ),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("a newer checkpoint than S3")),
     ),
@@ -248,7 +252,7 @@ ROWS: tuple[Row, ...] = (
         world(
             job(
                 JobStatus.model_validate(
-                    restarting().model_dump() | {"quarantined": [{"step": 16, "attempt": 1, "why": "crc"}]}
+                    restarting().model_dump() | {"quarantined": [{"step": 16, "attempt": 1, "message": "crc"}]}
                 )
             ),
             PODS,
@@ -316,7 +320,7 @@ ROWS: tuple[Row, ...] = (
             job(
                 JobStatus.model_validate(
                     restarting(last_committed=committed(8)).model_dump()
-                    | {"quarantined": [{"step": 8, "attempt": 1, "why": "crc"}]}
+                    | {"quarantined": [{"step": 8, "attempt": 1, "message": "crc"}]}
                 )
             ),
             PODS,

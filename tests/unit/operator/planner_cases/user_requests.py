@@ -62,7 +62,9 @@ ROWS: tuple[Row, ...] = (
         every(
             attempt(2, False, State.RESTARTING),
             says("rank 1 (slot 1, pod tiny-1-1, node node1) printed what log rule boom looks for: boom!"),
-            lambda p: p.status.restarts.software == 1 and p.status.failure_history[-1].fingerprint == "LogRule/boom",
+            lambda p: (
+                p.status.restarts.software == 1 and p.status.failure_history[-1].fingerprint == "LogRuleTriggered/boom"
+            ),
         ),
     ),
     Row(
