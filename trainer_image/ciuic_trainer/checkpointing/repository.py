@@ -188,16 +188,16 @@ class RunStore:
         return f"s3://{self._store.bucket}/{key}"
 
     def record(self, attempt: int, lineage: Sequence[Attempt]) -> None:
-        """It, and those that led to it."""
+        """Write the records of an attempt and all its ancestors to S3."""
         for link in trace_lineage(attempt, lineage):
             try:
                 self.put_attempt(link)
-            except Exists:  # the operator joins links of an old ancestor where there are too many
+            except Exists:  # The operator compacts long lineages, so an ancestor's record may differ.
                 if link.attempt == attempt:
                     raise
 
     def put_attempt(self, attempt: Attempt) -> None:
-        """Written once. Raises Exists when another process wrote something else under this number."""
+        """Write an attempt's record once. Raises Exists if a different record has the same attempt number."""
         if attempt in self._recorded:
             return
         key = self._key("attempts", f"{attempt.attempt}.json")
@@ -209,7 +209,7 @@ class RunStore:
         self._recorded.add(attempt)
 
     def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt]) -> list[int]:
-        """Write the manifest when every shard's record is there. Returns the ranks that are missing; none: it is done.
+        """Commit a checkpoint by writing its manifest. If any shards are missing, returns their ranks and writes nothing.
 
         The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
         the checkpoints of its ancestors.
