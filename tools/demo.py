@@ -76,8 +76,7 @@ def start_cluster() -> None:
 
 def install_plugin() -> Path:
     """Install `kubectl deepseek` into the cache and return its path. It runs the code in this checkout."""
-    # The operator's lock file provides the dependencies of ciuic_api, which the CLI imports.
-    python = ensure_environment("cli", "operator", compile_bytecode=False) / "bin/python"
+    python = ensure_environment("cli", compile_bytecode=False) / "bin/python"
     plugin = Layout.from_environment().bin / "kubectl-deepseek"
     command = ["env", f"PYTHONPATH={ROOT / 'operator'}", str(python), "-P", "-m", "ciuic_cli"]
     plugin.parent.mkdir(parents=True, exist_ok=True)
