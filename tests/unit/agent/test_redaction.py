@@ -111,7 +111,7 @@ def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
 
 def mount_store_keys(directory: Path, version: str) -> None:
     (directory / version).mkdir()
-    (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-key-id")
+    (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-access-key-id")
     (directory / version / "AWS_SECRET_ACCESS_KEY").write_text(f"{version}-secret")
     (directory / store_keys.VERSION).unlink(missing_ok=True)
     (directory / store_keys.VERSION).symlink_to(version)
@@ -123,7 +123,18 @@ def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.Monke
     credentials = store_keys.session().get_credentials()
     mount_store_keys(tmp_path, "new")
     credentials.get_frozen_credentials()
-    assert redact("old-secret new-secret new-key-id") == "*** *** ***"
+    assert redact("old-secret new-secret new-access-key-id") == "*** *** ***"
+
+
+@pytest.mark.parametrize(("key_id", "expected"), [("deepseek", "deepseek"), ("A" * 15, "A" * 15), ("A" * 16, "***")])
+def test_short_access_key_ids_are_not_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key_id: str, expected: str) -> None:
+    redaction.register_environment({"AWS_ACCESS_KEY_ID": key_id, "CIUIC_REDACT_0_AWS_ACCESS_KEY_ID": key_id})
+    assert redact(key_id) == expected
+    monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
+    mount_store_keys(tmp_path, "old")
+    (tmp_path / "old/AWS_ACCESS_KEY_ID").write_text(key_id)
+    store_keys.session().get_credentials()
+    assert redact(f"{key_id} old-secret") == f"{expected} ***"
 
 
 def test_store_errors_are_redacted_before_truncation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
