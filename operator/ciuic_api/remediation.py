@@ -25,7 +25,7 @@ _PODS = "kubectl {n}get pods -l {label}={job} -o wide"
 _NODE = "kubectl describe node {node}"
 _FAILED_LOG = "kubectl deepseek logs {job} {n}--rank failed --tail 40"
 _ALL_LOGS = "kubectl deepseek logs {job} {n}--rank all --tail 40"
-_DIAGNOSTICS = "kubectl deepseek evidence {job} {n}"
+_DIAGNOSTICS = "kubectl deepseek diagnostics {job} {n}"
 _RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 

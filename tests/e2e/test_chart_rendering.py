@@ -134,7 +134,7 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
     assert json.loads(env["CIUIC_ALERT_RECEIVERS"]) == [{"name": "oncall", "type": "slack", "language": "en"}]
     (mount,) = [mount for mount in container["volumeMounts"] if mount["name"] == "alerts-oncall"]
-    assert mount["mountPath"] == f"{env['CIUIC_ALERTS_FOLDER']}/oncall" and mount["readOnly"]
+    assert mount["mountPath"] == f"{env['CIUIC_ALERTS_DIR']}/oncall" and mount["readOnly"]
     (volume,) = [v for v in deployment["spec"]["template"]["spec"]["volumes"] if v["name"] == "alerts-oncall"]
     assert volume["secret"]["secretName"] == "robot"
     assert volume["secret"]["optional"], "a missing robot must not keep the operator from starting"

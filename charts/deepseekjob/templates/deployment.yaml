@@ -84,7 +84,7 @@ spec:
             {{- if (.Values.alerts).receivers }}
             - name: CIUIC_ALERT_RECEIVERS
               value: {{ include "deepseekjob.receivers" . | quote }}
-            - name: CIUIC_ALERTS_FOLDER
+            - name: CIUIC_ALERTS_DIR
               value: /etc/deepseekjob/alerts
             {{- end }}
             {{- with .Values.correlatedFailures }}

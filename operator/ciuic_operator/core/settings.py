@@ -89,7 +89,7 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         trainer_image=text("CIUIC_TRAINER_IMAGE", ""),
         log_level=level,
         receivers=_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
-        alerts_folder=text("CIUIC_ALERTS_FOLDER", "/etc/deepseekjob/alerts"),
+        alerts_folder=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),
         max_correlated_backoff_seconds=_parse_limit_seconds(
             environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
         ),

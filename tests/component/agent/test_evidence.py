@@ -269,7 +269,7 @@ async def test_the_end_of_a_rank_is_kept_in_the_store(
 
 
 async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """`kubectl deepseek evidence` finds the newest of the attempt there."""
+    """`kubectl deepseek diagnostics` finds the newest of the attempt there."""
     trigger = tmp_path / "crash"
     agent = new_agent(command=rank_command("crash-on", trigger, "KeyError: 'x'"))
     running = await started(hub, agent)

@@ -126,7 +126,7 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         {"name": "deaf", "type": "wecom", "language": "zh"},
         {"name": "private", "type": "slack", "namespaces": ["other-*"]},
     ]
-    settings = {"CIUIC_ALERT_RECEIVERS": json.dumps(receivers), "CIUIC_ALERTS_FOLDER": str(tmp_path)}
+    settings = {"CIUIC_ALERT_RECEIVERS": json.dumps(receivers), "CIUIC_ALERTS_DIR": str(tmp_path)}
     async with chat_server() as chat:
         (tmp_path / "oncall").mkdir()
         (tmp_path / "oncall/url").write_text(f"{chat.url}/hook/0123456789abcdef")
@@ -361,7 +361,7 @@ class TestLease:
         receivers = json.dumps([{"name": "oncall", "type": "webhook"}])
         async with chat_server(Reply(status=429, headers={"Retry-After": "3600"}), Reply(hangs=True)) as chat:
             (tmp_path / "oncall/url").write_text(chat.url)
-            await operator.start(CIUIC_ALERT_RECEIVERS=receivers, CIUIC_ALERTS_FOLDER=str(tmp_path))
+            await operator.start(CIUIC_ALERT_RECEIVERS=receivers, CIUIC_ALERTS_DIR=str(tmp_path))
             await job.runs(alerts=[{"receiver": "oncall"}])
             job.agents["tiny-1-1"].lose_rank()
             await job.has("a new attempt", state="Running", attempt=2)

@@ -23,7 +23,7 @@ def test_everything_can_be_said() -> None:
             "CIUIC_LOG_LEVEL": "debug",
             "KUBECONFIG": "/x",
             "CIUIC_ALERT_RECEIVERS": '[{"name":"oncall","type":"slack"}]',
-            "CIUIC_ALERTS_FOLDER": "/y",
+            "CIUIC_ALERTS_DIR": "/y",
             "CIUIC_CHAOS_ALLOWED": "true",
             "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS": "0",
         }

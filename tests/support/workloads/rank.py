@@ -308,7 +308,7 @@ def profile(trigger: str) -> None:
 
 def meet() -> None:
     """As the first rank: with whoever came before it."""
-    listener = socket.socket(fileno=int(os.environ["CIUIC_LISTENER"]))
+    listener = socket.socket(fileno=int(os.environ["CIUIC_RENDEZVOUS_FD"]))
     print(listener.accept()[0].recv(100).decode(), flush=True)
 
 

@@ -127,7 +127,9 @@ def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("key_id", "expected"), [("deepseek", "deepseek"), ("A" * 15, "A" * 15), ("A" * 16, "***")])
-def test_short_access_key_ids_are_not_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key_id: str, expected: str) -> None:
+def test_short_access_key_ids_are_not_masked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key_id: str, expected: str
+) -> None:
     redaction.register_environment({"AWS_ACCESS_KEY_ID": key_id, "CIUIC_REDACT_0_AWS_ACCESS_KEY_ID": key_id})
     assert redact(key_id) == expected
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))

@@ -1,4 +1,4 @@
-"""The report of `kubectl deepseek evidence`, from what agents write."""
+"""The report of `kubectl deepseek diagnostics`, from what agents write."""
 
 import json
 from collections.abc import Sequence

@@ -54,7 +54,7 @@ def test_a_job_that_went_on_after_a_kill() -> None:
 def test_a_job_that_restarts_says_what_to_look_at() -> None:
     text = shown(recorded("restarting"))
     assert "Restarting  RankKilled" in text and "recovered" not in text
-    assert "next         kubectl deepseek evidence tiny -n cli-rec" in text
+    assert "next         kubectl deepseek diagnostics tiny -n cli-rec" in text
 
 
 def test_a_failed_job_says_what_to_type() -> None:

@@ -31,7 +31,7 @@ Collect = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 class Witness:
     store: RunStore | None
     folder: Path
-    """In the pod. `kubectl deepseek evidence` reads it where the store has nothing."""
+    """In the pod. `kubectl deepseek diagnostics` reads it where the store has nothing."""
     threads: Executor
     told: Callable[[], None]
     """Called, on the loop, when there is more to report."""
