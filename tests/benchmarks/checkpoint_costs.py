@@ -33,10 +33,10 @@ from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import Neighbours
 from ciuic_trainer.agent.peers.replicator import Copies
 from ciuic_trainer.agent.ranks.launch import Launch
-from ciuic_trainer.checkpointing.manifest import ShardRecord, best_of, checksums
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.benchmarks import corpus
 from tests.benchmarks.ranks import WORLD, training, wait
@@ -108,7 +108,7 @@ def timed(action: Callable[[], object]) -> float:
     return time.monotonic() - began
 
 
-def upload(run: RunStore, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
+def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
     """As `ciuic_trainer.agent.checkpoints.uploader` does it: read, checked, sent."""
     pinned, payload = tier.open_verified(checkpoint)
     with pinned:
@@ -117,10 +117,10 @@ def upload(run: RunStore, tier: MemoryTier, rank: int, checkpoint: CheckpointId)
             world_size=WORLD,
             checkpoint=checkpoint,
             size_bytes=len(payload),
-            crc32s=checksums(payload),
-            best=best_of(payload),
+            crc32s=compute_checksums(payload),
+            best=read_best_checkpoint(payload),
         )
-        run.put_shard(record, Window(payload))
+        run.put_shard(record, MemoryReader(payload))
 
 
 @contextmanager
@@ -149,7 +149,7 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
     s3 = Gateway(folder)
     s3.start()
     os.environ |= s3.environment()
-    run = RunStore(Store(s3.config()), PREFIX, world_size=WORLD, contract="")
+    run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
     raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
     pinned, payload = job.tier(0).open_verified(checkpoint)
     with pinned:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, find_fork_steps
 from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, Directive, RetentionPolicy
-from ciuic_trainer.checkpointing.manifest import merged
+from ciuic_trainer.checkpointing.manifest import merge_attempts
 from ciuic_trainer.checkpointing.retention import find_expired
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class Uploading:
             return
         if owner is None or owner.attempt != self.attempt:
             return
-        attempts = merged(cluster.store.attempts.values(), self.lineage)
+        attempts = merge_attempts(cluster.store.attempts.values(), self.lineage)
         for checkpoint in find_expired(cluster.store.manifests, self.attempt, attempts, self.keep):
             cluster.truth.check_deletion(cluster, self.actor.uid, checkpoint)
             cluster.store.delete(checkpoint)

@@ -8,7 +8,7 @@ import numpy.typing as npt
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.resharding import PARTITIONED
-from ciuic_trainer.checkpointing.shard_format import ShardIdentity, TensorSpec, layout
+from ciuic_trainer.checkpointing.shard_format import ShardIdentity, TensorSpec, build_layout
 
 Array = npt.NDArray[np.float32]
 
@@ -47,7 +47,7 @@ def shard(
         "rng": {"of rank": rank},
         "train": {"step": checkpoint.step},
     }
-    made = layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
+    made = build_layout(ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=world_size), specs, state)
     return b"".join(made.chunks(lambda spec: memoryview(tensors[spec.name].tobytes())))
 
 

@@ -26,7 +26,7 @@ def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     create(file)
     monkeypatch.setenv(PROGRESS_FILE, str(file))
     monkeypatch.setenv(ATTEMPT, "3")
-    progress._writer.cache_clear()
+    progress._get_writer.cache_clear()
     return file
 
 
@@ -74,17 +74,17 @@ def test_a_script_that_was_not_forked_can_be_looked_into(
 ) -> None:
     answer, allowed = tmp_path / "collectives", []
     monkeypatch.setenv(flight_recorder.ENV, str(answer))
-    monkeypatch.setattr(ptrace, "allow", lambda: allowed.append(True))
+    monkeypatch.setattr(ptrace, "allow_tracing", lambda: allowed.append(True))
     progress.step(1)
     assert allowed, "to whoever reads its stacks"
 
     def has_answered() -> bool:
         if not answer.exists():
-            flight_recorder.ask(answer)
+            flight_recorder.request_dump(answer)
         return answer.exists()
 
     until(has_answered)
-    progress._writer.cache_clear()
+    progress._get_writer.cache_clear()
     progress.step(2)
 
 
@@ -96,7 +96,7 @@ def test_what_is_no_number_of_steps_is_refused(record: Path, completed: int) -> 
 
 def test_without_an_agent_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(PROGRESS_FILE, raising=False)
-    progress._writer.cache_clear()
+    progress._get_writer.cache_clear()
     progress.restored(1)
     progress.step(2, loss=1.0)
     with progress.phase("eval"):

@@ -13,16 +13,16 @@ from .ipc import fault_injection
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
     """Inject the fault and return a description of the affected process. Exits with an error message on failure."""
-    what, rank = Chaos(arguments[0]), int(arguments[1])
+    fault, rank = Chaos(arguments[0]), int(arguments[1])
     if not agent_config.decode(environ[agent_config.ENV]).chaos:
         sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
     scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
     attempts = sorted(scratch.glob("attempt-*"), key=lambda path: int(path.name.partition("-")[2]))
     try:
         if not attempts:
-            raise fault_injection.NotArmedError("no attempt has been started in this pod")
-        pid = fault_injection.inflict(fault_injection.file_of(attempts[-1], rank), what)
-    except fault_injection.NotArmedError as error:
+            raise fault_injection.InjectionError("no attempt has been started in this pod")
+        pid = fault_injection.inject_fault(fault_injection.get_pid_file(attempts[-1], rank), fault)
+    except fault_injection.InjectionError as error:
         sys.exit(f"cannot inject a fault into rank {rank}: {error}")
     return f"process {pid}"
 

@@ -29,9 +29,9 @@ import msgspec
 import torch
 
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
-from ciuic_trainer.checkpointing.resharding import BUFFER, PARTITIONED
+from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX, PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import Shard
-from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
 from ciuic_trainer.train.base.device import Device, vendor_of
 from ciuic_trainer.train.base.errors import RestoreError, TrainerError
@@ -49,7 +49,7 @@ from ciuic_trainer.train.engine.adapter import Engine, is_engine
 
 from . import progress
 
-OTHERS = f"{BUFFER}user state"
+USER_STATE_TENSOR = f"{BUFFER_PREFIX}user state"
 """The tensor with this name holds all non-engine state in `torch.save` format. The space avoids clashes with buffer names."""
 
 
@@ -64,8 +64,8 @@ def load(*objects: Stateful) -> int:
 
     The process group must be initialized. Raises RestoreError if the checkpoint does not match the objects.
     """
-    script = _script()
-    return script.load(objects) if script else 0
+    checkpointer = _get_checkpointer()
+    return checkpointer.load(objects) if checkpointer else 0
 
 
 def save(step: int, *objects: Stateful, final: bool = False) -> None:
@@ -76,11 +76,11 @@ def save(step: int, *objects: Stateful, final: bool = False) -> None:
     The objects may be modified as soon as the call returns. A background thread finishes the snapshot, and Python waits for it
     at exit. A script that ends with `os._exit` must pass `final=True` in its last call.
     """
-    if script := _script():
-        script.save(step, objects, final=final)
+    if checkpointer := _get_checkpointer():
+        checkpointer.save(step, objects, final=final)
 
 
-class _Script:
+class _Checkpointer:
     def __init__(self, env: RankEnv) -> None:
         vendor = vendor_of(env)
         module = torch.get_device_module(vendor.device)
@@ -88,60 +88,68 @@ class _Script:
         self._env = env
         self._device = Device(torch.device(device), module, vendor.backend)
         self._sender = Sender(env.messages_socket)
-        self._copying = Copying(
-            env, self._device.torch, self._sender, self._skipped, functools.partial(progress.phase, "checkpoint")
+        self._writer = Copying(
+            env, self._device.torch, self._sender, self._report_skipped, functools.partial(progress.phase, "checkpoint")
         )
-        self._asked_to_stop = False
-        signal.signal(signal.SIGTERM, self._ask_to_stop)
-        _keep_from_children(signal.SIGTERM)
+        self._stop_requested = False
+        signal.signal(signal.SIGTERM, self._request_stop)
+        _reset_signal_in_children(signal.SIGTERM)
 
     def load(self, objects: Sequence[Stateful]) -> int:
-        engine, others = _sorted(objects)
+        engine, others = _split_engine(objects)
         with progress.phase("restore"):
             if engine is not None:
                 engine.create_adam_state()
-            _require_readable(others)
-            self._copying.prepare(self._snapshot(0, engine, others), growth_bytes=_moments_to_come(others))
+            _require_loadable(others)
+            self._writer.prepare(self._build_snapshot(0, engine, others), growth_bytes=_estimate_moment_bytes(others))
             if self._env.restore is None:
                 return 0
-            with self._copying.read(self._env.restore) as shard:
+            with self._writer.read(self._env.restore) as shard:
                 self._restore(shard, engine, others)
         return self._env.restore.step
 
     def save(self, step: int, objects: Sequence[Stateful], *, final: bool) -> None:
-        stopping = not self._copying.all(not self._asked_to_stop)
-        if self._copying.due(step, final=final or stopping):
+        stopping = not self._writer.all(not self._stop_requested)
+        if self._writer.due(step, final=final or stopping):
             with progress.phase("checkpoint"):
-                self._copy(step, *_sorted(objects), final=final or stopping, stopping=stopping)
+                self._write_snapshot(step, *_split_engine(objects), final=final or stopping, stopping=stopping)
         if stopping and not final:
             sys.exit(STOPPED_EXIT_CODE)
 
-    def _copy(
+    def _write_snapshot(
         self, step: int, engine: Engine | None, others: Sequence[Stateful], *, final: bool, stopping: bool
     ) -> None:
-        if engine is not None and not self._copying.all(finite(engine)):
+        if engine is not None and not self._writer.all(finite(engine)):
             raise TrainerError(f"step {step}: parameters or optimizer moments are not finite; no checkpoint was saved")
-        if copy := self._copying.reserve(step, final=final, stopping=stopping):
-            self._copying.write(copy, step, self._snapshot(step, engine, others))
+        if reservation := self._writer.reserve(step, final=final, stopping=stopping):
+            self._writer.write(reservation, step, self._build_snapshot(step, engine, others))
 
-    def _snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
+    def _build_snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
         train = TrainState(step=step)
         if engine is not None:
-            kept = snapshot(engine, train, self._device, run=None)
+            base = snapshot(engine, train, self._device, run=None)
         else:
             generators, rng = random_generators(self._device)
             digests = dict.fromkeys(PARTITIONED, 0)
-            kept = Snapshot(
+            base = Snapshot(
                 generators, {"train": msgspec.to_builtins(train), "layout": [], "rng": rng, "digests": digests}
             )
         file = io.BytesIO()
-        torch.save({"param_groups": _rates(engine), "state_dicts": [one.state_dict() for one in others]}, file)
-        return Snapshot({**kept.tensors, OTHERS: torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}, kept.state)
+        torch.save(
+            {
+                "param_groups": _get_group_settings(engine),
+                "state_dicts": [stateful.state_dict() for stateful in others],
+            },
+            file,
+        )
+        return Snapshot(
+            {**base.tensors, USER_STATE_TENSOR: torch.frombuffer(file.getbuffer(), dtype=torch.uint8)}, base.state
+        )
 
     def _restore(self, shard: Shard, engine: Engine | None, others: Sequence[Stateful]) -> None:
-        if OTHERS not in shard.specs:
+        if USER_STATE_TENSOR not in shard.specs:
             raise RestoreError("the checkpoint was written by the built-in trainer; choose another checkpoint.run")
-        saved = torch.load(io.BytesIO(shard.data(OTHERS)), map_location="cpu", weights_only=True)
+        saved = torch.load(io.BytesIO(shard.data(USER_STATE_TENSOR)), map_location="cpu", weights_only=True)
         if (bool(shard.state["layout"]), len(saved["state_dicts"])) != (engine is not None, len(others)):
             engine_description = "an engine" if shard.state["layout"] else "no engine"
             raise RestoreError(
@@ -149,52 +157,52 @@ class _Script:
                 " pass the same objects to `load` as to `save`, or choose another checkpoint.run"
             )
         if engine is not None:
-            kept = {name: spec for name, spec in shard.specs.items() if name != OTHERS}
+            engine_specs = {name: spec for name, spec in shard.specs.items() if name != USER_STATE_TENSOR}
             with engine.release_persistent_parameters():
-                restore(replace(shard, specs=kept), engine, self._device, run=None)
-            for group, rates in zip(engine.param_groups, saved["param_groups"], strict=True):
-                group.update(rates)
+                restore(replace(shard, specs=engine_specs), engine, self._device, run=None)
+            for group, settings in zip(engine.param_groups, saved["param_groups"], strict=True):
+                group.update(settings)
         elif shard.state["rng"]:  # Resharding discards the per-rank generator state.
             restore_random_generators(shard, self._device)
-        for one, state in zip(others, saved["state_dicts"], strict=True):
-            one.load_state_dict(state)
+        for stateful, state in zip(others, saved["state_dicts"], strict=True):
+            stateful.load_state_dict(state)
 
-    def _skipped(self, step: int, reason: str, message: str) -> None:
-        self._sender.send(Record(self._env.rank, reason, f"step {step}: {message}"))
+    def _report_skipped(self, step: int, reason: str, message: str) -> None:
+        self._sender.send(RankWarning(self._env.rank, reason, f"step {step}: {message}"))
 
-    def _ask_to_stop(self, _signal: int, _frame: object) -> None:
-        self._asked_to_stop = True
+    def _request_stop(self, _signal: int, _frame: object) -> None:
+        self._stop_requested = True
 
 
-def _keep_from_children(number: int) -> None:
+def _reset_signal_in_children(signal_number: int) -> None:
     """Restore the default action of a signal in forked children, even if the signal arrives during the fork.
 
     `multiprocessing.Pool` stops its workers with SIGTERM and would wait forever if they inherited our handler.
     """
 
-    def end_by_it() -> None:
-        signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
+    def restore_default() -> None:
+        signal.signal(signal_number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal_number})
 
     os.register_at_fork(
-        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, {number}),
-        after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, {number}),
-        after_in_child=end_by_it,
+        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, {signal_number}),
+        after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal_number}),
+        after_in_child=restore_default,
     )
 
 
 @functools.cache
-def _script() -> _Script | None:
+def _get_checkpointer() -> _Checkpointer | None:
     """Return this process's checkpointer, or None if there is no agent or checkpointing is disabled."""
     if ATTEMPT not in os.environ:
         return None
     env = RankEnv.from_environ(os.environ)
-    return _Script(env) if env.checkpoint_every_steps or env.memory_every_steps else None
+    return _Checkpointer(env) if env.checkpoint_every_steps or env.memory_every_steps else None
 
 
-def _sorted(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stateful]]:
+def _split_engine(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stateful]]:
     """Split the objects into the DeepSpeed engine, if any, and the rest, including the engine's learning rate scheduler."""
-    engines = [one for one in objects if is_engine(one)]
+    engines = [stateful for stateful in objects if is_engine(stateful)]
     if not engines:
         return None, list(objects)
     (wrapped,) = engines
@@ -207,43 +215,47 @@ def _sorted(objects: Sequence[Stateful]) -> tuple[Engine | None, list[Stateful]]
             f"the engine's optimizer is {kind}, but only torch.optim.AdamW and Adam can be checkpointed;"
             ' set "torch_adam": true in optimizer.params of the DeepSpeed configuration'
         )
-    others = [one for one in objects if one is not wrapped]
+    others = [stateful for stateful in objects if stateful is not wrapped]
     scheduler = engine.lr_scheduler  # `engine.step` advances it, even if the script never refers to it.
-    if scheduler is not None and hasattr(scheduler, "state_dict") and all(one is not scheduler for one in others):
+    if (
+        scheduler is not None
+        and hasattr(scheduler, "state_dict")
+        and all(stateful is not scheduler for stateful in others)
+    ):
         others.append(scheduler)
     return engine, others
 
 
-def _moments_to_come(others: Sequence[Stateful]) -> int:
+def _estimate_moment_bytes(others: Sequence[Stateful]) -> int:
     """Return the size in bytes of the moments that Adam optimizers will allocate in their first step."""
     return sum(
         2 * parameter.nbytes
-        for one in others
-        if isinstance(one, torch.optim.Adam) and not one.state
-        for group in one.param_groups
+        for stateful in others
+        if isinstance(stateful, torch.optim.Adam) and not stateful.state
+        for group in stateful.param_groups
         for parameter in group["params"]
         if parameter.requires_grad
     )
 
 
-def _require_readable(others: Sequence[Stateful]) -> None:
+def _require_loadable(others: Sequence[Stateful]) -> None:
     """Raise TrainerError if an object's state can be saved but not loaded with `torch.load(weights_only=True)`."""
-    for one in others:
+    for stateful in others:
         file = io.BytesIO()
-        torch.save(one.state_dict(), file)
+        torch.save(stateful.state_dict(), file)
         file.seek(0)
         try:
             torch.load(file, map_location="cpu", weights_only=True)
         except pickle.UnpicklingError as error:
-            found = re.search(r"GLOBAL (\S+)", str(error))
-            content = f"a {found[1]}" if found else "an object"
+            match = re.search(r"GLOBAL (\S+)", str(error))
+            content = f"a {match[1]}" if match else "an object"
             raise TrainerError(
-                f"the state_dict of {type(one).__name__} has {content}, which cannot be loaded safely;"
+                f"the state_dict of {type(stateful).__name__} has {content}, which cannot be loaded safely;"
                 " use only numbers, strings, lists, dicts and tensors"
             ) from error
 
 
-def _rates(engine: Engine | None) -> list[dict[str, Any]]:
+def _get_group_settings(engine: Engine | None) -> list[dict[str, Any]]:
     """Return the hyperparameters of the engine's parameter groups, which learning rate schedulers need in order to resume."""
     groups = engine.param_groups if engine is not None else []
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]

@@ -21,12 +21,12 @@ from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from .ipc import flight_recorder
 from .system import ptrace
 
-MOST_STEPS = 10**15
+MAX_STEPS = 10**15
 
 
 def restored(completed: int) -> None:
     """Report that the script has restored a checkpoint and resumes after `completed` steps."""
-    if writer := _writer():
+    if writer := _get_writer():
         writer.enter(Phase.COMPILE)  # the first step takes longer than others
         writer.restored(completed)
 
@@ -36,9 +36,9 @@ def step(completed: int, *, loss: float | None = None, tokens_per_second: float 
 
     Raises ValueError if `completed` is negative or at least 10**15.
     """
-    if not 0 <= completed < MOST_STEPS:
+    if not 0 <= completed < MAX_STEPS:
         raise ValueError(f"progress.step received {completed}; pass the number of completed steps, from 0 to 10**15")
-    if writer := _writer():
+    if writer := _get_writer():
         writer.enter(Phase.STEP)
         writer.step(completed, loss=loss, tokens_per_second=tokens_per_second)
 
@@ -46,21 +46,21 @@ def step(completed: int, *, loss: float | None = None, tokens_per_second: float 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
     """Run a block in the named phase, so that this phase's hang timeout applies. Raises ValueError for an unknown name."""
-    known = Phase(name)
-    writer = _writer()
+    new_phase = Phase(name)
+    writer = _get_writer()
     if writer is None:
         yield
         return
-    with writer.within(known):
+    with writer.within(new_phase):
         yield
 
 
 @functools.cache
-def _writer() -> ProgressWriter | None:
+def _get_writer() -> ProgressWriter | None:
     """Return this process's progress writer, or None if the process was not started by an agent."""
     if PROGRESS_FILE not in os.environ:
         return None
     # Hang diagnostics need the rank's stacks and collectives. A forked rank has already enabled both.
-    ptrace.allow()
-    flight_recorder.answer(os.environ)
+    ptrace.allow_tracing()
+    flight_recorder.start_dump_server(os.environ)
     return ProgressWriter(Path(os.environ[PROGRESS_FILE]), int(os.environ[ATTEMPT]), phase=Phase.SCRIPT)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage import s3 as store
 from tests.support.builders import agent_config
 from tests.support.fakes.hub import Hub
@@ -44,7 +44,7 @@ def credentials(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def run(s3: Gateway, credentials: None) -> RunStore:
+def run(s3: Gateway, credentials: None) -> CheckpointRepository:
     return new_run(s3)
 
 

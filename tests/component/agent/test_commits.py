@@ -6,14 +6,14 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Owner
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.s3 import Exists, Store, Unreachable
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.s3 import Store, StoreUnreachableError, WriteConflictError
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, file, look, new_run, owner, put, save
 from tests.support.processes.s3_server import Gateway
 
 
-def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: RunStore) -> None:
+def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: CheckpointRepository) -> None:
     old = save(run, 10, FIRST)
     new = CheckpointId(20, 1)
     put(run, new, 0)
@@ -25,7 +25,7 @@ def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: RunStore) 
     assert run.commit(new, (FIRST,)) == []  # once more, as after an answer that was lost
 
 
-def test_a_shard_whose_record_is_missing_is_not_there(s3: Gateway, run: RunStore) -> None:
+def test_a_shard_whose_record_is_missing_is_not_there(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = CheckpointId(10, 1)
     put(run, checkpoint, 0)
     put(run, checkpoint, 1)
@@ -33,35 +33,35 @@ def test_a_shard_whose_record_is_missing_is_not_there(s3: Gateway, run: RunStore
     assert run.commit(checkpoint, (FIRST,)) == [1]
 
 
-def test_two_attempts_of_one_number_do_not_both_commit(s3: Gateway, run: RunStore) -> None:
+def test_two_attempts_of_one_number_do_not_both_commit(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, attempt_link(1))
     other = new_run(s3)
     checkpoint = CheckpointId(20, 1)
     put(other, checkpoint, 0)
     put(other, checkpoint, 1)
-    with pytest.raises(Exists):
+    with pytest.raises(WriteConflictError):
         other.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),))
     assert look(s3, run).manifests == (CheckpointId(10, 1),)
 
 
-def test_another_manifest_of_the_same_name_stays(s3: Gateway, run: RunStore) -> None:
+def test_another_manifest_of_the_same_name_stays(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    with pytest.raises(Exists):
+    with pytest.raises(WriteConflictError):
         new_run(s3, contract="another").commit(checkpoint, (FIRST,))
 
 
-def test_links_that_committed_nothing_are_recorded_too(s3: Gateway, run: RunStore) -> None:
+def test_links_that_committed_nothing_are_recorded_too(s3: Gateway, run: CheckpointRepository) -> None:
     """Attempt 2 ended before its first checkpoint: without its record nobody knew that 3 descends from 1."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
     newest = save(run, 20, third, lineage=(FIRST, second))
-    assert run.attempts() == [FIRST, second, third]
+    assert run.list_attempts() == [FIRST, second, third]
     file(s3, "manifests/20.a3.json").unlink()
     assert look(s3, new_run(s3), attempt=0).manifests == (base,)
     assert newest.attempt == 3
 
 
-def test_an_ancestor_may_be_told_of_in_short(s3: Gateway, run: RunStore) -> None:
+def test_an_ancestor_may_be_told_of_in_short(s3: Gateway, run: CheckpointRepository) -> None:
     """Where there were many attempts since the last commit, the operator joins the oldest links."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
@@ -70,7 +70,7 @@ def test_an_ancestor_may_be_told_of_in_short(s3: Gateway, run: RunStore) -> None
     assert save(new_run(s3), 30, fourth, lineage=(FIRST, joined)) == CheckpointId(30, 4)
 
 
-def test_a_claim_is_won_once(run: RunStore) -> None:
+def test_a_claim_is_won_once(run: CheckpointRepository) -> None:
     assert run.claim(owner(1), "") is None
     assert run.claim(owner(1), "") is None
     assert run.claim(owner(3), "") is None
@@ -78,28 +78,30 @@ def test_a_claim_is_won_once(run: RunStore) -> None:
     assert run.claim(owner(4, "other"), "") == owner(3)
     assert run.claim(owner(4, "other"), "somebody") == owner(3)
     assert run.claim(owner(4, "other"), "mine") is None  # told that the former owner is dead
-    assert run.owner()[0] == owner(4, "other")
+    assert run.read_owner()[0] == owner(4, "other")
     assert run.claim(owner(9), "") == owner(4, "other")
 
 
-def test_a_claim_that_met_another_write_is_neither_won_nor_lost(run: RunStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_claim_that_met_another_write_is_neither_won_nor_lost(
+    run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """S3 says 409 then, and has written nothing: it is tried again."""
 
     def put(store: Store, key: str, data: bytes, **_: object) -> str:
-        raise Exists(key)
+        raise WriteConflictError(key)
 
     first, second = owner(1), owner(2)
     for known, wanted in ((None, first), (first, second)):
         with monkeypatch.context() as busy:
             busy.setattr(Store, "put", put)
-            with pytest.raises(Unreachable):
+            with pytest.raises(StoreUnreachableError):
                 run.claim(wanted, "")
-        assert run.owner()[0] == known
+        assert run.read_owner()[0] == known
         assert run.claim(wanted, "") is None
 
 
 @pytest.mark.parametrize("before", [None, "dead"])
-def test_of_many_claims_at_once_one_is_won(s3: Gateway, run: RunStore, before: str | None) -> None:
+def test_of_many_claims_at_once_one_is_won(s3: Gateway, run: CheckpointRepository, before: str | None) -> None:
     if before is not None:
         run.claim(owner(1, before), "")
     stores = [new_run(s3) for _ in range(6)]
@@ -115,7 +117,7 @@ def test_of_many_claims_at_once_one_is_won(s3: Gateway, run: RunStore, before: s
         thread.start()
     for thread in threads:
         thread.join()
-    winner, _ = run.owner()
+    winner, _ = run.read_owner()
     assert winner is not None and winner.uid.startswith("job-")
     assert lost.count(None) == 1
     assert set(lost) == {None, winner}

@@ -16,7 +16,7 @@ from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import Neighbours as Listening
 from ciuic_trainer.agent.peers.replicator import Copies
 from ciuic_trainer.agent.ranks.launch import Launch
-from ciuic_trainer.storage.s3 import Unreachable
+from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
@@ -131,7 +131,7 @@ async def test_nobody_of_another_attempt_gets_a_shard(hub: Hub, new_agent: NewAg
     (size_bytes, chunks), _ = read_shard(report.listener, "token of 3", *asked)
     assert sum(len(chunk) for chunk in chunks) == size_bytes > 0
     for token in ("token of 2", ""):
-        with pytest.raises(Unreachable, match="not of this attempt"):
+        with pytest.raises(StoreUnreachableError, match="not of this attempt"):
             read_shard(report.listener, token, *asked)
 
 
@@ -190,8 +190,8 @@ async def test_shards_that_are_uploaded_may_lack_their_manifest(
         shards.write(checkpoint, persist=True, chunks=[shard], size_bytes=len(shard))
         pinned, _ = shards.pin(checkpoint)
         with pinned:
-            pinned.settle()
+            pinned.finish_upload()
     await offered(keeper, listening.listener, checkpoint, caplog)
-    kept = (held for shards in launches[1].copies(0).values() for held in shards.held())
+    kept = (held for shards in launches[1].copies(0).values() for held in shards.list_snapshots())
     assert [held.pending for held in kept] == [True, True]
     await listening.stop()

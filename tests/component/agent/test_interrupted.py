@@ -23,10 +23,10 @@ from ciuic_trainer.agent.checkpoints import uploader
 from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
 from ciuic_trainer.agent.checkpoints.upload_context import Orders
 from ciuic_trainer.agent.checkpoints.uploader import Uploads
-from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums, merged
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, merge_attempts
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiet
@@ -92,8 +92,10 @@ class Pods:
     name: str
     memory: Path
 
-    def run(self) -> RunStore:
-        return RunStore(self.store, f"runs/{self.name}", world_size=len(SLOTS), contract="contract")
+    def run(self) -> CheckpointRepository:
+        return CheckpointRepository(
+            self.store, f"runs/{self.name}", world_size=len(SLOTS), compatibility_key="contract"
+        )
 
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
@@ -152,9 +154,9 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
                 world_size=len(SLOTS),
                 checkpoint=checkpoint,
                 size_bytes=payload.nbytes,
-                crc32s=checksums(payload),
+                crc32s=compute_checksums(payload),
             )
-            run.put_shard(record, Window(payload))
+            run.put_shard(record, MemoryReader(payload))
         assert run.commit(checkpoint, (FIRST,)) == []
 
     def make(name: str) -> Pods:
@@ -164,10 +166,10 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     yield make
 
 
-def restorable(run: RunStore, told: Sequence[Attempt]) -> CheckpointId:
+def restorable(run: CheckpointRepository, told: Sequence[Attempt]) -> CheckpointId:
     """What a job goes on from that was told of these attempts: a new one has nothing but S3."""
-    attempts = merged(run.attempts(), told)
-    return filter_by_lineage(run.checkpoints(), attempts[-1].attempt, attempts)[0]
+    attempts = merge_attempts(run.list_attempts(), told)
+    return filter_by_lineage(run.list_checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
 def test_killed_after_every_call(new_pods: Callable[[str], Pods], s3: Gateway) -> None:
@@ -192,7 +194,7 @@ def test_killed_after_every_call(new_pods: Callable[[str], Pods], s3: Gateway) -
         if "rank-00001" in last and "steps" in last:
             pods.work(0)  # of slot 1 alone the agent is dead
             assert_newest(pods, last)
-        if MADE[-1] in {held.checkpoint for held in pods.tier(1).held()}:
+        if MADE[-1] in {held.checkpoint for held in pods.tier(1).list_snapshots()}:
             pods.work(1, 0)  # the pods live on: agents that start anew finish what was begun
             assert s3.objects(f"runs/{pods.name}") == wanted, last
 

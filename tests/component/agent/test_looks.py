@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints import run_scanner
 from ciuic_trainer.agent.checkpoints.run_scanner import NotOurs, RunWatch
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.runs import FIRST, config, file, look, new_run, owner, save
@@ -18,7 +18,7 @@ from tests.support.processes.s3_server import Gateway
 from tests.support.waiting import GUARD_SECONDS
 
 
-def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, run: RunStore) -> None:
+def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, run: CheckpointRepository) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00001").unlink()
     seen = look(s3, run)
@@ -27,7 +27,7 @@ def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, 
     assert seen.compatibility_key == "contract"
 
 
-def test_a_shortened_shard_is_said(s3: Gateway, run: RunStore) -> None:
+def test_a_shortened_shard_is_said(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00000").write_bytes(b"short")
     seen = look(s3, run)
@@ -36,7 +36,7 @@ def test_a_shortened_shard_is_said(s3: Gateway, run: RunStore) -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b'{"checkpoint": {"step": 9, "attempt": 9}}'])
-def test_a_manifest_that_can_not_be_read_is_said(s3: Gateway, run: RunStore, text: bytes) -> None:
+def test_a_manifest_that_can_not_be_read_is_said(s3: Gateway, run: CheckpointRepository, text: bytes) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, f"manifests/{new}.json").write_bytes(text)
     seen = look(s3, run)
@@ -44,14 +44,14 @@ def test_a_manifest_that_can_not_be_read_is_said(s3: Gateway, run: RunStore, tex
     assert len(seen.refused) == 1 and seen.refused[0].startswith("20.a1: its manifest")
 
 
-def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gateway, run: RunStore) -> None:
+def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": 2}')
     seen = look(s3, run)
     assert seen.store is StoreState.REFUSED and "manifest version 2" in seen.message
 
 
-def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: RunStore) -> None:
+def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: CheckpointRepository) -> None:
     new = save(run, 10, FIRST)
     for name in ("manifests/notes.txt", "manifests/x.a1.json", "attempts/readme", "attempts/old.json"):
         file(s3, name).write_text("hello")
@@ -59,7 +59,9 @@ def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: RunStore) -> Non
     assert (seen.manifests, seen.refused, seen.attempts) == ((new,), (), (FIRST,))
 
 
-def test_who_uploaded_without_committing_is_told_to_a_job_that_has_no_attempt_yet(s3: Gateway, run: RunStore) -> None:
+def test_who_uploaded_without_committing_is_told_to_a_job_that_has_no_attempt_yet(
+    s3: Gateway, run: CheckpointRepository
+) -> None:
     save(run, 10, FIRST)
     file(s3, "steps/20.a7").mkdir()
     file(s3, "steps/20.a7/rank-00001").write_bytes(b"a shard")
@@ -67,7 +69,7 @@ def test_who_uploaded_without_committing_is_told_to_a_job_that_has_no_attempt_ye
 
 
 @pytest.mark.parametrize("name", ["OWNER.json", "attempts/1.json"])
-def test_a_broken_record_is_for_somebody_to_mend(s3: Gateway, run: RunStore, name: str) -> None:
+def test_a_broken_record_is_for_somebody_to_mend(s3: Gateway, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
     file(s3, name).write_text("{")
     seen = look(s3, new_run(s3))
@@ -75,7 +77,9 @@ def test_a_broken_record_is_for_somebody_to_mend(s3: Gateway, run: RunStore, nam
     assert name in seen.message
 
 
-def test_looks_at_a_long_history_are_short(s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_looks_at_a_long_history_are_short(
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
     links: list[Attempt] = [FIRST]
     for number in range(2, 13):
         save(run, 10 * number - 9, links[-1], tuple(links[:-1]))
@@ -99,7 +103,7 @@ def test_looks_at_a_long_history_are_short(s3: Gateway, run: RunStore, monkeypat
     assert first < 60
 
 
-def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: RunStore) -> None:
+def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: CheckpointRepository) -> None:
     base = save(run, 5, FIRST)
     dead = attempt_link(2)
     for step in range(100, 120):
@@ -109,7 +113,7 @@ def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: RunStore) -> N
     assert len(seen.manifests) == 16
 
 
-def test_who_stands_in_the_way_is_said(s3: Gateway, run: RunStore) -> None:
+def test_who_stands_in_the_way_is_said(s3: Gateway, run: CheckpointRepository) -> None:
     run.claim(owner(5, "stranger"), "")
     watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=6, run=False, slot=0, claim=True)
@@ -126,7 +130,7 @@ def test_who_stands_in_the_way_is_said(s3: Gateway, run: RunStore) -> None:
 
 @pytest.mark.parametrize(("unanswered", "told"), [("get_object", 2), ("list_objects_v2", 1)])
 def test_a_silent_store_is_told_while_the_look_goes_on(
-    s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch, unanswered: str, told: int
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, told: int
 ) -> None:
     """Attempt 2 may have all that it needs in memory. A store that is slow with a listing is waited for."""
     watch = RunWatch(config(s3), "boot", run)

@@ -14,7 +14,13 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.checkpointing.memory_tier import GROWTH_BYTES, HEADER_BYTES, MemoryTier, MemoryTierFull, NotHeld
+from ciuic_trainer.checkpointing.memory_tier import (
+    GROWTH_BYTES,
+    HEADER_BYTES,
+    MemoryTier,
+    MemoryTierFull,
+    SnapshotNotFoundError,
+)
 from tests.support.processes.volumes import small_volume
 
 SHARD_BYTES = 1024**2
@@ -106,7 +112,7 @@ def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fcntl, "flock", flock)
         assert mine.discard(CheckpointId(9, 1))
-        with pytest.raises(NotHeld):
+        with pytest.raises(SnapshotNotFoundError):
             mine.pin(CheckpointId(9, 1))
         assert locked == []
         reserved = mine.reserve(persist=False)
@@ -123,7 +129,7 @@ def test_an_unlocked_read_that_never_starts_closes_its_file(tmp_path: Path) -> N
     buffers = tier(tmp_path, 0)
     buffers.prepare(SHARD_BYTES, RANKS)
     write(buffers, 1)
-    with pytest.raises(ConnectionResetError), buffers.open_unlocked(buffers.held()[0].checkpoint, PAGE_BYTES):
+    with pytest.raises(ConnectionResetError), buffers.open_unlocked(buffers.list_snapshots()[0].checkpoint, PAGE_BYTES):
         assert count_open_buffers() == 1
         raise ConnectionResetError
     assert count_open_buffers() == 0

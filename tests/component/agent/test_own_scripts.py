@@ -12,7 +12,7 @@ import yaml
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, Report
-from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.checkpointing.shard_format import parse_shard
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesced
 from tests.support import ROOT, WORKLOADS
@@ -89,7 +89,7 @@ def trained(agent: AgentProcess, checkpoint: CheckpointId) -> list[bytes]:
     for rank in (0, 1):
         pinned, payload = agent.tier(rank).open_verified(checkpoint)
         with pinned:
-            shard = parse(payload)
+            shard = parse_shard(payload)
             parts += [bytes(shard.data(f"{kind}.0")) for kind in ("parameters", "exp_avg", "exp_avg_sq")]
     return parts
 

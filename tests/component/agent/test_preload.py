@@ -13,7 +13,7 @@ from botocore.stub import Stubber
 
 from ciuic_trainer.agent.data.cache import NoRoom, ShardCache
 from ciuic_trainer.agent.data.prefetcher import Preload
-from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
 from ciuic_trainer.storage import s3 as store
@@ -58,7 +58,7 @@ class Pod:
         self.preload.follow(self.folder)
 
     def ask(self, *numbers: int, asker: str = "0") -> None:
-        data_requests.ask(self.folder, asker, [shard(number) for number in numbers])
+        data_requests.request_files(self.folder, asker, [shard(number) for number in numbers])
 
     def has(self, *numbers: int) -> bool:
         return all((self.folder / str(number)).exists() for number in numbers)
@@ -66,14 +66,14 @@ class Pod:
     def read(self, number: int) -> bytes:
         return (self.folder / str(number)).read_bytes()
 
-    def problem(self, number: int) -> data_requests.Problem | None:
-        return data_requests.problem(self.folder, str(number))
+    def problem(self, number: int) -> data_requests.DownloadProblem | None:
+        return data_requests.read_problem(self.folder, str(number))
 
 
 def test_they_come_and_stay_on_the_disk(
     s3: Gateway, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "PART_PAUSE_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
     first.ask(0, 1, 2)
     until(lambda: first.has(0, 1, 2))
@@ -85,7 +85,7 @@ def test_they_come_and_stay_on_the_disk(
     second.ask(2, 3)
     until(lambda: second.problem(3) is not None)
     found = second.problem(3)
-    assert found is not None and not found.lasting, "a store that is away comes back"
+    assert found is not None and not found.permanent, "a store that is away comes back"
     s3.start()
     until(lambda: second.has(3))
 
@@ -101,7 +101,7 @@ def test_what_was_altered_is_not_used(
     pod.ask(0, 1, 2)
     until(lambda: pod.has(0, 2))
     assert pod.read(0) == SHARDS[0]
-    until(lambda: (found := pod.problem(1)) is not None and found.lasting)
+    until(lambda: (found := pod.problem(1)) is not None and found.permanent)
     assert not pod.has(1) and "not what its manifest describes" in caplog.messages[0]
     (source / "1").unlink()
     until(lambda: (found := pod.problem(1)) is not None and "is not in" in found.message)
@@ -177,7 +177,7 @@ def test_a_cache_of_another_user_is_read() -> None:
 def test_a_full_disk_and_a_short_object_leave_nothing(tmp_path: Path) -> None:
     with pytest.raises(NoRoom, match="raise cache"):
         ShardCache(tmp_path, kept_free=1.0).put(shard(0), [SHARDS[0]])
-    with pytest.raises(Damaged):
+    with pytest.raises(DamagedCheckpointError):
         ShardCache(tmp_path, kept_free=0.0).put(shard(0), [SHARDS[0][:-1]])
     assert not list(tmp_path.iterdir())
 
@@ -232,7 +232,7 @@ def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tm
         pod.ask(0)
         until(lambda: pod.problem(0) is not None)
         problem = pod.problem(0)
-        assert problem is not None and "ExpiredToken" in problem.message and not problem.lasting
+        assert problem is not None and "ExpiredToken" in problem.message and not problem.permanent
     until(lambda: pod.has(0))
 
 
@@ -243,6 +243,6 @@ def test_a_file_that_need_not_be_there(source: Path, s3: Gateway, tmp_path: Path
     with Stubber(pod.preload._store("models")._client) as answers:
         answers.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
-        data_requests.ask(pod.folder, "0", [index])
+        data_requests.request_files(pod.folder, "0", [index])
         until(lambda: (pod.folder / "index").exists())
     assert (pod.folder / "index").read_bytes() == b""

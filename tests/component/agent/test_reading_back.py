@@ -5,17 +5,17 @@ from collections.abc import Callable
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, Damaged
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.checkpointing.shard_format import parse
-from ciuic_trainer.storage.s3 import PART_BYTES, Missing, Store
+from ciuic_trainer.checkpointing.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.checkpointing.shard_format import parse_shard
+from ciuic_trainer.storage.s3 import PART_BYTES, ObjectNotFoundError, Store
 from tests.support.processes.runs import FIRST, WORLD, alter, content, file, new_run, put, put_data, read, save
 from tests.support.processes.s3_server import Gateway
 from tests.support.shards import GATE_UP, SHAPES, shard
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, PART_BYTES, 2 * PART_BYTES + 17])
-def test_shards_come_back_as_they_were(run: RunStore, size_bytes: int) -> None:
+def test_shards_come_back_as_they_were(run: CheckpointRepository, size_bytes: int) -> None:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put(run, checkpoint, rank, size_bytes)
@@ -24,19 +24,19 @@ def test_shards_come_back_as_they_were(run: RunStore, size_bytes: int) -> None:
         assert read(run, checkpoint, rank) == content(checkpoint, rank, size_bytes)
 
 
-def test_an_altered_shard_is_found_when_it_is_read(s3: Gateway, run: RunStore) -> None:
+def test_an_altered_shard_is_found_when_it_is_read(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     alter(file(s3, f"steps/{checkpoint}/rank-00001"))
     assert read(run, checkpoint, 0) == content(checkpoint, 0)
-    with pytest.raises(Damaged, match="rank-00001 in S3 fails its checksum"):
+    with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
         read(run, checkpoint, 1)
 
 
 def test_damage_on_the_way_costs_no_checkpoint(
-    run: RunStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
-    original, asked = Store._range, 0
+    original, asked = Store._read_range, 0
 
     def damaged_once(self: Store, key: str, part: range, wanted: Callable[[], bool]) -> bytes:
         nonlocal asked
@@ -44,19 +44,19 @@ def test_damage_on_the_way_costs_no_checkpoint(
         data = original(self, key, part, wanted)
         return b"\0" + data[1:] if asked == 1 else data
 
-    monkeypatch.setattr(Store, "_range", damaged_once)
+    monkeypatch.setattr(Store, "_read_range", damaged_once)
     assert read(run, checkpoint, 1) == content(checkpoint, 1)
     assert "rank-00001 in S3 failed its checksum once" in caplog.text
 
 
-def test_a_shard_that_ends_early_is_found(s3: Gateway, run: RunStore) -> None:
+def test_a_shard_that_ends_early_is_found(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     path = file(s3, f"steps/{checkpoint}/rank-00001")
     path.write_bytes(path.read_bytes()[:-1])
-    with pytest.raises(Damaged):
+    with pytest.raises(DamagedCheckpointError):
         read(run, checkpoint, 1)
     path.unlink()
-    with pytest.raises(Missing):
+    with pytest.raises(ObjectNotFoundError):
         read(run, checkpoint, 1)
 
 
@@ -65,7 +65,7 @@ LARGE = SHAPES | {GATE_UP: (2, 1250, 1000)}
 
 
 @pytest.fixture
-def large(run: RunStore) -> CheckpointId:
+def large(run: CheckpointRepository) -> CheckpointId:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put_data(run, checkpoint, rank, shard(checkpoint, rank, WORLD, LARGE))
@@ -75,20 +75,20 @@ def large(run: RunStore) -> CheckpointId:
 
 @pytest.mark.parametrize("world_size", [1, 3, 8])
 def test_another_world_size_reads_its_parts(
-    s3: Gateway, run: RunStore, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
-    original = Store._range
+    original = Store._read_range
 
     def counted(self: Store, key: str, part: range, wanted: Callable[[], bool]) -> bytes:
         asked.append(len(part))
         return original(self, key, part, wanted)
 
-    monkeypatch.setattr(Store, "_range", counted)
+    monkeypatch.setattr(Store, "_read_range", counted)
     for rank in range(world_size):
         asked.clear()
-        ours = parse(memoryview(read(new_run(s3, world_size=world_size), large, rank)))
-        wanted = parse(memoryview(shard(large, rank, world_size, LARGE)))
+        ours = parse_shard(memoryview(read(new_run(s3, world_size=world_size), large, rank)))
+        wanted = parse_shard(memoryview(shard(large, rank, world_size, LARGE)))
         assert ours.identity == wanted.identity
         for name in ("parameters.1", "exp_avg.1", "exp_avg_sq.1"):
             assert ours.data(name) == wanted.data(name) or rank == world_size - 1 == 2  # the last one has padding
@@ -97,17 +97,17 @@ def test_another_world_size_reads_its_parts(
 
 def test_damage_is_found_by_another_world_size_too(s3: Gateway, large: CheckpointId) -> None:
     alter(file(s3, f"steps/{large}/rank-00001"))
-    with pytest.raises(Damaged, match="rank-00001 in S3 fails its checksum"):
+    with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
         read(new_run(s3, world_size=1), large, 0)
 
 
-def test_what_is_no_shard_has_no_parts(s3: Gateway, run: RunStore) -> None:
+def test_what_is_no_shard_has_no_parts(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    with pytest.raises(Damaged, match="is no shard"):
+    with pytest.raises(DamagedCheckpointError, match="is no shard"):
         read(new_run(s3, world_size=3), checkpoint, 0)
 
 
-def test_shards_of_another_contract_are_not_read(s3: Gateway, run: RunStore) -> None:
+def test_shards_of_another_contract_are_not_read(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    with pytest.raises(Damaged, match="does not fit this job"):
+    with pytest.raises(DamagedCheckpointError, match="does not fit this job"):
         new_run(s3, contract="other").read_shard(checkpoint, 0)

@@ -9,9 +9,9 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
-from ciuic_trainer.checkpointing.manifest import best_of
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.checkpointing.shard_format import ShardIdentity, layout
+from ciuic_trainer.checkpointing.manifest import read_best_checkpoint
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.checkpointing.shard_format import ShardIdentity, build_layout
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, file, look, new_run, put, put_data, save
@@ -20,13 +20,13 @@ from tests.support.processes.s3_server import Gateway
 DAY_SECONDS = 86400
 
 
-def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: RunStore) -> None:
+def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     second = attempt_link(2, 1, CheckpointId(20, 1))
     for step in (25, 35, 45):
         save(run, step, second, lineage=(FIRST,))
-    deleted = list(run.retain(2, (FIRST, second), RetentionPolicy(last=2), lambda: True))
+    deleted = list(run.delete_expired(2, (FIRST, second), RetentionPolicy(last=2), lambda: True))
     assert deleted == [CheckpointId(10, 1), CheckpointId(25, 2)]
     # 30.a1 and 40.a1 are of a dead branch: not ours to judge here
     assert [name for name in s3.objects() if name.startswith("manifests/")] == [
@@ -35,57 +35,57 @@ def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: RunStore) -
     assert not [name for name in s3.objects() if name.startswith(("steps/10.a1", "steps/25.a2"))]
 
 
-def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gateway, run: RunStore) -> None:
+def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     told = attempt_link(2, 1, CheckpointId(10, 1))
-    assert list(run.retain(1, (FIRST, told), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(20, 1)]
+    assert list(run.delete_expired(1, (FIRST, told), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(20, 1)]
 
 
-def test_a_manifest_goes_before_its_shards(s3: Gateway, run: RunStore) -> None:
+def test_a_manifest_goes_before_its_shards(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
-    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers))) == []
+    assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers))) == []
     assert "manifests/10.a1.json" not in s3.objects()
     assert "steps/10.a1/rank-00000" in s3.objects()
     assert look(s3, run).refused == ()
 
 
-def test_what_an_interrupted_deletion_left_goes_the_next_time(s3: Gateway, run: RunStore) -> None:
+def test_what_an_interrupted_deletion_left_goes_the_next_time(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
-    list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers)))
+    list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers)))
     put(run, CheckpointId(25, 1), 0)  # still being uploaded, and not older than what is kept
     other = attempt_link(7)
     put(run, CheckpointId(5, 7), 0)  # of another branch
-    assert list(run.retain(1, (FIRST, other), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(10, 1)]
+    assert list(run.delete_expired(1, (FIRST, other), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(10, 1)]
     kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
     assert kept == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
 
-def test_nothing_is_deleted_without_leave(s3: Gateway, run: RunStore) -> None:
+def test_nothing_is_deleted_without_leave(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     before = s3.objects()
-    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: False)) == []
+    assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: False)) == []
     assert s3.objects() == before
 
 
-def test_archived_checkpoints_stay(s3: Gateway, run: RunStore) -> None:
+def test_archived_checkpoints_stay(s3: Gateway, run: CheckpointRepository) -> None:
     """The first at or after each multiple: 200 was never uploaded."""
     for step in (50, 100, 150, 250, 280, 300, 350, 400, 410):
         save(run, step, FIRST)
-    deleted = list(run.retain(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True))
+    deleted = list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == [50, 150, 280, 350]
-    assert list(run.retain(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True)) == []
+    assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True)) == []
 
 
 def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
     """A shard as the trainer writes it."""
     identity = ShardIdentity(checkpoint=checkpoint, rank=0, world_size=WORLD)
-    return layout(identity, [], {"train": {"best_checkpoint": msgspec.to_builtins(best)}}).header
+    return build_layout(identity, [], {"train": {"best_checkpoint": msgspec.to_builtins(best)}}).header
 
 
 @pytest.mark.parametrize(
@@ -95,16 +95,16 @@ def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
         pytest.param({10: 10, 20: 20, 30: 20, 40: 35, 50: 35}, [10, 30], id="or the one before, where 35 never came"),
     ],
 )
-def test_the_best_checkpoint_stays(run: RunStore, best: dict[int, int], superfluous: list[int]) -> None:
+def test_the_best_checkpoint_stays(run: CheckpointRepository, best: dict[int, int], superfluous: list[int]) -> None:
     for step, of in best.items():
         checkpoint = CheckpointId(step, 1)
         for rank in range(WORLD):
             put_data(run, checkpoint, rank, noted(checkpoint, CheckpointId(of, 1)))
         assert run.commit(checkpoint, (FIRST,)) == []
-    deleted = list(run.retain(1, (FIRST,), RetentionPolicy(last=2), lambda: True))
+    deleted = list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
-    assert best_of(memoryview(noted(CheckpointId(10, 1), None))) is None
-    assert best_of(memoryview(b"of another trainer")) is None
+    assert read_best_checkpoint(memoryview(noted(CheckpointId(10, 1), None))) is None
+    assert read_best_checkpoint(memoryview(b"of another trainer")) is None
 
 
 def aged(s3: Gateway, name: str) -> None:
@@ -113,7 +113,7 @@ def aged(s3: Gateway, name: str) -> None:
         os.utime(path, (time.time() - 2 * DAY_SECONDS,) * 2)
 
 
-def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: RunStore) -> None:
+def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     second = attempt_link(2, 1, CheckpointId(20, 1))
@@ -124,30 +124,32 @@ def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: RunStor
     aged(s3, "manifests")
     put(run, CheckpointId(60, 1), 1)  # an attempt that was cut off writes still
     before = datetime.now(UTC) - timedelta(days=1)
-    assert list(run.sweep(2, (FIRST, second), before, lambda: False)) == []
-    assert list(run.sweep(2, (second,), before, lambda: True)) == [CheckpointId(step, 1) for step in (30, 40, 50)]
+    assert list(run.delete_abandoned(2, (FIRST, second), before, lambda: False)) == []
+    assert list(run.delete_abandoned(2, (second,), before, lambda: True)) == [
+        CheckpointId(step, 1) for step in (30, 40, 50)
+    ]
     assert look(s3, run, attempt=3, parent=2).manifests == tuple(CheckpointId(*c) for c in ((25, 2), (20, 1), (10, 1)))
     kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
     assert kept == {"10.a1", "20.a1", "25.a2", "60.a1", "35.a2"}
 
 
-def test_an_ancestor_of_which_no_record_is_left_is_not_swept(s3: Gateway, run: RunStore) -> None:
+def test_an_ancestor_of_which_no_record_is_left_is_not_swept(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     second = attempt_link(2, 1, CheckpointId(10, 1))
     third = attempt_link(3, 2, save(run, 20, second, lineage=(FIRST,)))
     aged(s3, "steps")
     aged(s3, "manifests")
     file(s3, "attempts/2.json").unlink()
-    assert list(new_run(s3).sweep(3, (third,), datetime.now(UTC), lambda: True)) == []
+    assert list(new_run(s3).delete_abandoned(3, (third,), datetime.now(UTC), lambda: True)) == []
 
 
-def test_the_sweep_ends_uploads_that_were_broken_off(s3: Gateway, run: RunStore) -> None:
+def test_the_sweep_ends_uploads_that_were_broken_off(s3: Gateway, run: CheckpointRepository) -> None:
     client = Store(s3.config())
     keys = [f"{PREFIX}/steps/{name}/rank-00000" for name in ("10.a1", "10.a2")]
     for key in keys:
         client._call("create_multipart_upload", Key=key)
     later = datetime.now(UTC) + timedelta(minutes=1)
-    list(run.sweep(2, (FIRST,), datetime.now(UTC) - timedelta(days=1), lambda: True))
-    assert [upload.key for upload in client.unfinished(PREFIX)] == keys
-    list(run.sweep(2, (FIRST,), later, lambda: True))
-    assert [upload.key for upload in client.unfinished(PREFIX)] == keys[1:], "that of the living attempt"
+    list(run.delete_abandoned(2, (FIRST,), datetime.now(UTC) - timedelta(days=1), lambda: True))
+    assert [upload.key for upload in client.list_incomplete_uploads(PREFIX)] == keys
+    list(run.delete_abandoned(2, (FIRST,), later, lambda: True))
+    assert [upload.key for upload in client.list_incomplete_uploads(PREFIX)] == keys[1:], "that of the living attempt"

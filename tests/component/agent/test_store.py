@@ -20,11 +20,11 @@ from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
-from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage import s3 as store
-from ciuic_trainer.storage.memory_reader import Window
-from ciuic_trainer.storage.s3 import PART_BYTES, READ_SECONDS, Refused, Store, Unreachable
+from ciuic_trainer.storage.memory_reader import MemoryReader
+from ciuic_trainer.storage.s3 import PART_BYTES, READ_SECONDS, Store, StoreRejectedError, StoreUnreachableError
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import Gateway
@@ -34,7 +34,7 @@ SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request ra
 
 
 def test_a_store_that_refuses_most_requests_takes_and_gives_a_shard_and_takes_evidence(
-    s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each part, up or down, is done at the last attempt."""
     tried: Counter[object] = Counter()
@@ -48,14 +48,14 @@ def test_a_store_that_refuses_most_requests_takes_and_gives_a_shard_and_takes_ev
             return AWSResponse(request.url, 503, {}, HTTPResponse(BytesIO(SLOW_DOWN), preload_content=False))
         return original(self, request)
 
-    monkeypatch.setattr(store, "PART_PAUSE_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", overloaded)
     checkpoint, size_bytes = CheckpointId(10, 1), 2 * PART_BYTES + 17
     key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", Store(s3.config())
-    busy.upload(key, Window(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
+    busy.upload(key, MemoryReader(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
-    assert b"".join(busy.ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
-    run.put_evidence("a1/slot-00000.json", b"{}")
+    assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
+    run.put_diagnostics("a1/slot-00000.json", b"{}")
     assert (s3.bucket_path / PREFIX / "evidence/a1/slot-00000.json").read_bytes() == b"{}"
     assert {*tried.values()} - {0} == {store.PART_ATTEMPTS}
 
@@ -73,19 +73,19 @@ def test_a_store_may_take_long_to_join_an_upload(
         return original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", send)
-    Store(s3.config()).upload(f"{PREFIX}/large", Window(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
-    assert waits == {"uploads": None, "uploadId": store.JOIN_SECONDS}
+    Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
+    assert waits == {"uploads": None, "uploadId": store.COMPLETE_UPLOAD_SECONDS}
 
 
-def test_the_probe_leaves_nothing(s3: Gateway, run: RunStore) -> None:
+def test_the_probe_leaves_nothing(s3: Gateway, run: CheckpointRepository) -> None:
     run.probe("nonce")
     assert s3.objects() == []
 
 
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_a_path_that_is_written_and_not_listed_is_refused(s3: Gateway, credentials: None, prefix: str) -> None:
-    with pytest.raises(Refused, match=r"does not list what is written below .* without empty parts"):
-        RunStore(Store(s3.config()), prefix, world_size=WORLD, contract="").probe("nonce")
+    with pytest.raises(StoreRejectedError, match=r"does not list what is written below .* without empty parts"):
+        CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
 
 class Losing(Store):
@@ -97,12 +97,12 @@ class Losing(Store):
         answer = super().put(key, data, new=new, etag=etag)
         if not self.lost:
             self.lost = True
-            raise Unreachable("no answer")
+            raise StoreUnreachableError("no answer")
         return answer
 
 
 def test_a_probe_whose_answer_was_lost_does_not_count_against_the_store(s3: Gateway, credentials: None) -> None:
-    run = RunStore(Losing(s3.config()), PREFIX, world_size=WORLD, contract="")
+    run = CheckpointRepository(Losing(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
     watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=1, run=False, slot=0)
     seen = []
@@ -127,8 +127,8 @@ class Forgetful(Store):
 def test_a_store_that_ignores_conditions_is_refused(s3: Gateway, credentials: None, ignored: str, named: str) -> None:
     store = Forgetful(s3.config())
     store.ignored = ignored
-    with pytest.raises(Refused, match=named):
-        RunStore(store, PREFIX, world_size=WORLD, contract="").probe("nonce")
+    with pytest.raises(StoreRejectedError, match=named):
+        CheckpointRepository(store, PREFIX, world_size=WORLD, compatibility_key="").probe("nonce")
     assert s3.objects() == []
 
 
@@ -144,7 +144,7 @@ def test_keys_are_taken_as_they_are_now(
     (tmp_path / "..data").symlink_to("wrong")
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     store = Store(s3.config())
-    with pytest.raises(Refused, match="within two minutes"):
+    with pytest.raises(StoreRejectedError, match="within two minutes"):
         store.put("a", b"1")
     (tmp_path / "next").symlink_to("right")
     (tmp_path / "next").rename(tmp_path / "..data")
@@ -189,8 +189,10 @@ def test_what_is_wrong_with_the_store_is_said(
     began = time.monotonic()
     run, why = None, ""
     try:
-        run = RunStore(Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, contract="")
-    except Refused as error:
+        run = CheckpointRepository(
+            Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, compatibility_key=""
+        )
+    except StoreRejectedError as error:
         why = str(error)
     watch = RunWatch(config(s3), "boot", run, why)
     watch.directive = Directive(attempt=1, run=False, slot=0, claim=True)
@@ -202,11 +204,11 @@ def test_what_is_wrong_with_the_store_is_said(
 
 
 def test_an_upload_in_parts_to_a_store_that_is_gone_says_so(
-    s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "PART_PAUSE_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
     s3.stop()
-    with pytest.raises(Unreachable):
+    with pytest.raises(StoreUnreachableError):
         put(run, CheckpointId(10, 1), 0, 3 * PART_BYTES)
 
 
@@ -237,7 +239,7 @@ def test_nothing_is_sent_that_other_stores_do_not_know(credentials: None, monkey
 
     quiet = answering(monkeypatch, answer)
     quiet.put("a", b"1", new=True)
-    quiet.upload("b", Window(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
+    quiet.upload("b", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
     assert Counter(request.method for request in sent) == {"PUT": 4, "POST": 2}
     for request in sent:
         names = {name.lower() for name in request.headers}
@@ -262,7 +264,7 @@ def test_refusals_say_what_to_do(
 ) -> None:
     body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     strict = answering(monkeypatch, lambda request: response(request.url, status, body))
-    with pytest.raises(Refused, match=re.escape(sentence)):
+    with pytest.raises(StoreRejectedError, match=re.escape(sentence)):
         strict.put("a", b"1")
 
 
@@ -271,7 +273,7 @@ def test_what_a_proxy_says_of_a_page_is_nothing_about_an_object(
 ) -> None:
     """A checkpoint that is not in the store is given up for good."""
     behind = answering(monkeypatch, lambda request: response(request.url, 404, "404 page not found"))
-    with pytest.raises(Unreachable):
+    with pytest.raises(StoreUnreachableError):
         behind.get("a")
 
 
@@ -284,7 +286,7 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
 
     broken = HTTPResponse(Altered(b"x"), preload_content=False)
     store = answering(monkeypatch, lambda request: AWSResponse(request.url, 200, {"ETag": "e"}, broken))
-    with pytest.raises(Unreachable, match="broke off"):
+    with pytest.raises(StoreUnreachableError, match="broke off"):
         store.get("a")
 
 
@@ -292,13 +294,13 @@ def test_a_few_refused_requests_do_not_keep_a_large_checkpoint_from_its_manifest
     s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ranks, checkpoint, asked = 40, CheckpointId(10, 1), Counter[str]()
-    monkeypatch.setattr(store, "PART_PAUSE_SECONDS", (0.0, 0.0))
-    run = RunStore(Store(s3.config()), PREFIX, world_size=ranks, contract="")
+    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
     for rank in range(ranks):
         record = ShardRecord(
-            rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=checksums(memoryview(b"1"))
+            rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=compute_checksums(memoryview(b"1"))
         )
-        run.put_shard(record, Window(memoryview(b"1"), lambda: True))
+        run.put_shard(record, MemoryReader(memoryview(b"1"), lambda: True))
     original = URLLib3Session.send
 
     def busy(self: URLLib3Session, request: Any) -> Any:
@@ -311,7 +313,7 @@ def test_a_few_refused_requests_do_not_keep_a_large_checkpoint_from_its_manifest
 
 
 def test_a_shard_whose_last_answer_was_lost_is_not_sent_again(
-    s3: Gateway, run: RunStore, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Joining its parts takes some stores longer than a proxy in between waits."""
     sent: list[str] = []
@@ -324,7 +326,7 @@ def test_a_shard_whose_last_answer_was_lost_is_not_sent_again(
         joins = request.method == "POST" and "uploadId=" in request.url
         return response(request.url, 504) if joins and answer.status_code == 200 else answer
 
-    monkeypatch.setattr(store, "PART_PAUSE_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", impatient)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"
@@ -339,4 +341,4 @@ def test_listings_include_all_pages(s3: Gateway, credentials: None) -> None:
         "provide-client-params.s3.ListObjectsV2", lambda params, **_: params.update(MaxKeys=2)
     )
     assert [entry.key for entry in client.list("paged/")] == keys
-    assert client.folders("paged/") == tuple("abcde")
+    assert client.list_directories("paged/") == tuple("abcde")

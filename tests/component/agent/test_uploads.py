@@ -16,18 +16,18 @@ from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
 from ciuic_trainer.agent.checkpoints.upload_context import Orders
 from ciuic_trainer.agent.checkpoints.uploader import Uploads
-from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import (
+    MAX_CONCURRENT_PARTS,
     PART_ATTEMPTS,
+    PART_BACKOFF_SECONDS,
     PART_BYTES,
-    PART_PAUSE_SECONDS,
-    PARTS_AT_ONCE,
     Store,
-    Unreachable,
-    pause_seconds,
+    StoreUnreachableError,
+    compute_backoff_seconds,
 )
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import save
@@ -40,14 +40,14 @@ DATA = b"a shard" * 1000
 
 
 @pytest.fixture
-def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunStore]:
+def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepository]:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    yield RunStore(Store(s3.config()), "runs/team/tiny", world_size=WORLD, contract="contract")
+    yield CheckpointRepository(Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
 
 
-def slot_0(run: RunStore, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploads:
+def slot_0(run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploads:
     made = Uploads(
         run=run,
         world_size=WORLD,
@@ -69,21 +69,21 @@ def filled(folder: Path, data: bytes = DATA) -> MemoryTier:
     return tier
 
 
-def put_other(run: RunStore, checkpoint: CheckpointId = CHECKPOINT) -> None:
+def put_other(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
     """What slot 1 uploads."""
     payload = memoryview(DATA)
     record = ShardRecord(
-        rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=checksums(payload)
+        rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=compute_checksums(payload)
     )
-    run.put_shard(record, Window(payload))
+    run.put_shard(record, MemoryReader(payload))
 
 
 def uploaded(tier: MemoryTier) -> Callable[[], bool]:
-    return lambda: all(held.settled for held in tier.held())
+    return lambda: all(held.upload_finished for held in tier.list_snapshots())
 
 
 async def test_the_pauses_between_tries_grow(
-    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3: Gateway, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
 
@@ -93,7 +93,7 @@ async def test_the_pauses_between_tries_grow(
         time.sleep(0.01)
 
     monkeypatch.setattr(Uploads, "_wait", wait)
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_PAUSE_SECONDS", (0.0, 0.0))  # within each of these tries
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # within each of these tries
     s3.stop()
     slot_0(run, filled(tmp_path))
     tries = await eventually("9 tries", lambda: pauses[8:] and pauses[:9])
@@ -104,13 +104,13 @@ async def test_the_pauses_between_tries_grow(
 
 
 def test_a_part_is_tried_again_after_longer_and_longer_and_then_given_up() -> None:
-    pauses = [pause for attempts in range(1, PART_ATTEMPTS) if (pause := pause_seconds(attempts)) is not None]
-    longest = PART_PAUSE_SECONDS[1]
-    assert pause_seconds(PART_ATTEMPTS) is None and len(pauses) == PART_ATTEMPTS - 1
-    assert pauses[0] <= PART_PAUSE_SECONDS[0] and longest / 2 <= pauses[-1] <= longest
+    pauses = [pause for attempts in range(1, PART_ATTEMPTS) if (pause := compute_backoff_seconds(attempts)) is not None]
+    longest = PART_BACKOFF_SECONDS[1]
+    assert compute_backoff_seconds(PART_ATTEMPTS) is None and len(pauses) == PART_ATTEMPTS - 1
+    assert pauses[0] <= PART_BACKOFF_SECONDS[0] and longest / 2 <= pauses[-1] <= longest
 
 
-def looks_of(run: RunStore, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
+def looks_of(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
     """For the shards of a checkpoint: grows with each."""
     commit, looks = run.commit, list[CheckpointId]()
 
@@ -123,7 +123,11 @@ def looks_of(run: RunStore, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointI
 
 
 async def test_an_outage_does_not_count_as_waiting(
-    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    s3: Gateway,
+    run: CheckpointRepository,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The last checkpoint of a job would be given up for it."""
     monkeypatch.setattr(uploader, "BACKOFF_SECONDS", (0.05, 0.1))
@@ -145,7 +149,11 @@ async def test_an_outage_does_not_count_as_waiting(
 
 
 async def test_shards_that_never_come_are_given_up(
-    s3: Gateway, run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    s3: Gateway,
+    run: CheckpointRepository,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.5)
     mine = slot_0(run, filled(tmp_path))
@@ -154,13 +162,13 @@ async def test_shards_that_never_come_are_given_up(
 
 
 async def test_where_uploads_are_slow_other_shards_are_waited_for(
-    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else no checkpoint at all would be committed while one pod has the slowest way to the store."""
     monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.0)
     put, now = run.put_shard, [0.0]
 
-    def slowly(record: ShardRecord, body: Window) -> None:
+    def slowly(record: ShardRecord, body: MemoryReader) -> None:
         put(record, body)
         now[0] += 1.0
 
@@ -178,7 +186,7 @@ async def test_where_uploads_are_slow_other_shards_are_waited_for(
 
 
 async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
-    s3: Gateway, run: RunStore, tmp_path: Path
+    s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier = filled(tmp_path)
     slot_0(run, tier)
@@ -191,7 +199,7 @@ async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
     assert "manifests/20.a1.json" in s3.objects()
 
 
-async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: RunStore, tmp_path: Path) -> None:
+async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: CheckpointRepository, tmp_path: Path) -> None:
     """The newer one is uploaded first, and the older one may be the best."""
     tier, newer = filled(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
@@ -202,7 +210,7 @@ async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: RunStore
 
 
 async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
-    s3: Gateway, run: RunStore, tmp_path: Path
+    s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier, newer = filled(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
@@ -214,7 +222,7 @@ async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
 
 
 async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
-    s3: Gateway, run: RunStore, tmp_path: Path
+    s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """S3 is away: two copies wait for it, and the third would find no buffer until both had been uploaded."""
     s3.stop()
@@ -222,16 +230,16 @@ async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
     newer = CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     mine = slot_0(run, tier)
-    assert {held.checkpoint for held in tier.held() if held.pending} == {CHECKPOINT, newer}
+    assert {held.checkpoint for held in tier.list_snapshots() if held.pending} == {CHECKPOINT, newer}
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=newer))
     mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
-    assert [held.checkpoint for held in tier.held() if held.pending] == [newer]
+    assert [held.checkpoint for held in tier.list_snapshots() if held.pending] == [newer]
     s3.start()
 
 
 @pytest.mark.parametrize(("confirmed_seconds_ago", "stays"), [(0.0, False), (4000.0, True)])
 async def test_only_a_confirmed_attempt_deletes(
-    confirmed_seconds_ago: float, stays: bool, s3: Gateway, run: RunStore, tmp_path: Path
+    confirmed_seconds_ago: float, stays: bool, s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """One that the operator has not spoken to for a while may have been replaced."""
     tier, lineage = filled(tmp_path), (attempt_link(1),)
@@ -249,7 +257,7 @@ async def test_only_a_confirmed_attempt_deletes(
 
 
 async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
-    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After `keep` was lowered there may be hundreds of checkpoints, with a shard of each rank."""
     tier, delete = filled(tmp_path), Store.delete
@@ -258,7 +266,7 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
         save(run, step, link)
 
     def meanwhile(self: Store, key: str) -> None:
-        if next_one not in {held.checkpoint for held in tier.held()}:
+        if next_one not in {held.checkpoint for held in tier.list_snapshots()}:
             assert tier.write(next_one, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
             put_other(run, next_one)
         delete(self, key)
@@ -270,13 +278,15 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
     )
     mine.order(orders)
     put_other(run)
-    await eventually("all that is old is gone", lambda: run.checkpoints() == [CHECKPOINT, next_one])
+    await eventually("all that is old is gone", lambda: run.list_checkpoints() == [CHECKPOINT, next_one])
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
-async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(s3: Gateway, run: RunStore, tmp_path: Path) -> None:
+async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
+    s3: Gateway, run: CheckpointRepository, tmp_path: Path
+) -> None:
     """It has the parts that are on their way, and a little for the next one and their checksums."""
-    at_once_bytes = PARTS_AT_ONCE * PART_BYTES
+    at_once_bytes = MAX_CONCURRENT_PARTS * PART_BYTES
     tier = filled(tmp_path, bytes(2 * at_once_bytes))
     tracemalloc.start()
     try:
@@ -291,7 +301,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(s3: Gateway,
 
 
 async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
-    run: RunStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: CheckpointRepository, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     tier = MemoryTier(tmp_path / "rank-0", 0, WORLD)
     tier.prepare(len(DATA), 1)
@@ -303,7 +313,7 @@ async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
     assert not mine.done()
     put_other(run)
     await eventually("the manifest", mine.done)
-    assert mine.state().committed == CHECKPOINT and [held.settled for held in tier.held()] == [True]
+    assert mine.state().committed == CHECKPOINT and [held.upload_finished for held in tier.list_snapshots()] == [True]
     mine.save(CHECKPOINT)
     assert mine.done() and sum("has to go" in one for one in caplog.messages) == 1
     newer = CheckpointId(30, 1)
@@ -314,17 +324,19 @@ async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
 WENT_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Skip(first=1, end=9),))
 
 
-async def test_an_attempt_that_went_back_is_recorded_before_it_commits_anything(run: RunStore, tmp_path: Path) -> None:
+async def test_an_attempt_that_went_back_is_recorded_before_it_commits_anything(
+    run: CheckpointRepository, tmp_path: Path
+) -> None:
     """A job that is applied anew meanwhile would go on from what was given up."""
     mine = slot_0(run, filled(tmp_path))
     put_other(run)
     await eventually("the manifest", mine.done)
     mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
-    await eventually("it is recorded", lambda: run.attempts() == [attempt_link(1), WENT_BACK])
+    await eventually("it is recorded", lambda: run.list_attempts() == [attempt_link(1), WENT_BACK])
 
 
 async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
-    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Checkpoints would seem to be lost, and a job that is applied anew would not begin."""
     passes: list[bool] = []
@@ -339,11 +351,11 @@ async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
     mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
     seen = len(passes)
     await eventually("it has looked", lambda: len(passes) > seen + 1)
-    assert run.attempts() == []
+    assert run.list_attempts() == []
 
 
 async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
-    run: RunStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else it would stay the newest, and no neighbour would be offered another."""
     begun, ends = threading.Event(), threading.Event()
@@ -351,7 +363,7 @@ async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
     def fails(*_: object) -> None:
         begun.set()
         ends.wait()
-        raise Unreachable("no answer")
+        raise StoreUnreachableError("no answer")
 
     monkeypatch.setattr(run, "put_shard", fails)
     tier = filled(tmp_path)
@@ -361,4 +373,4 @@ async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
     mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
     assert not tier.discard(CHECKPOINT), "it is being read"
     ends.set()
-    await eventually("it is gone", lambda: tier.held() == [])
+    await eventually("it is gone", lambda: tier.list_snapshots() == [])

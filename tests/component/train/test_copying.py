@@ -16,7 +16,7 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.memory_tier import HEADER_BYTES, MemoryTier
-from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.ipc.messages import Sender
 from tests.support.processes.ranks import PATIENCE_SECONDS, alone, call
 
@@ -54,7 +54,7 @@ def tier(folder: Path) -> MemoryTier:
 
 
 def held(folder: Path) -> list[int]:
-    return [found.checkpoint.step for found in tier(folder).held()]
+    return [found.checkpoint.step for found in tier(folder).list_snapshots()]
 
 
 def before_each_checksum(do: Callable[[], object]) -> None:
@@ -89,7 +89,7 @@ def test_training_goes_on_before_the_checksum(context: ForkServerContext, tmp_pa
     for step in (1, 2):
         pinned, payload = tier(tmp_path).open_verified(CheckpointId(step, 1))
         with pinned:
-            assert set(memoryview(parse(payload).data("weights")).cast("f")) == {float(step)}
+            assert set(memoryview(parse_shard(payload).data("weights")).cast("f")) == {float(step)}
 
 
 def breaks(folder: Path) -> None:

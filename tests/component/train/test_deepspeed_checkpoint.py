@@ -44,7 +44,7 @@ def write(folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], objec
 
 def test_ranks_hold_their_part_of_each_parameter(tmp_path: Path) -> None:
     saved = DeepSpeedCheckpoint(write(tmp_path))
-    first, second = saved.tensors(0), saved.tensors(1)
+    first, second = saved.read_tensors(0), saved.read_tensors(1)
     assert first["parameters.0"].tolist() == [1, 2, 4] and second["parameters.0"].tolist() == [3, 0, 5]
     assert first["exp_avg.0"].tolist() == [10, 20, 40] and second["exp_avg_sq.0"].tolist() == [9, 0, 25]
     assert first["buffer.bias"].dtype is torch.float32 and first["buffer.places"].dtype is torch.int64
@@ -58,7 +58,7 @@ def without_padding(_: dict[str, Any], optimizer: dict[str, Any]) -> None:
 
 def test_older_versions_leave_no_gaps(tmp_path: Path) -> None:
     saved = DeepSpeedCheckpoint(write(tmp_path, without_padding))
-    assert saved.tensors(0)["parameters.0"].tolist() == [1, 2, 0]
+    assert saved.read_tensors(0)["parameters.0"].tolist() == [1, 2, 0]
 
 
 @pytest.mark.parametrize(
@@ -82,14 +82,14 @@ def test_older_versions_leave_no_gaps(tmp_path: Path) -> None:
 )
 def test_what_is_not_there_is_said(tmp_path: Path, change: Callable[..., object], sentence: str) -> None:
     with pytest.raises(ExportError, match=sentence):
-        DeepSpeedCheckpoint(write(tmp_path, change)).tensors(0)
+        DeepSpeedCheckpoint(write(tmp_path, change)).read_tensors(0)
 
 
 def test_files_of_two_runs_are_not_mixed(tmp_path: Path) -> None:
     saved = write(tmp_path)
     (saved / f"bf16_{OPTIMIZER.format(1)}").touch()
     with pytest.raises(ExportError, match="are of two runs"):
-        DeepSpeedCheckpoint(saved).tensors(0)
+        DeepSpeedCheckpoint(saved).read_tensors(0)
 
 
 def test_a_file_that_was_cut_off_is_named(tmp_path: Path) -> None:
@@ -97,4 +97,4 @@ def test_a_file_that_was_cut_off_is_named(tmp_path: Path) -> None:
     cut = saved / OPTIMIZER.format(0)
     cut.write_bytes(cut.read_bytes()[:100])
     with pytest.raises(ExportError, match=f"{cut.name} can not be read"):
-        DeepSpeedCheckpoint(saved).tensors(0)
+        DeepSpeedCheckpoint(saved).read_tensors(0)

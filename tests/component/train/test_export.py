@@ -13,10 +13,10 @@ from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
-from ciuic_trainer.checkpointing.shard_format import parse
-from ciuic_trainer.commands.consolidate import Tensor, Weights, _as_on_the_hub
+from ciuic_trainer.checkpointing.shard_format import parse_shard
+from ciuic_trainer.commands.consolidate import NamedTensor, Weights, _split_experts
 from ciuic_trainer.commands.export import read_model
-from ciuic_trainer.commands.hf_writer import INDEX, has_single_experts, write_config, write_weights
+from ciuic_trainer.commands.hf_writer import INDEX, has_separate_experts, write_config, write_weights
 from ciuic_trainer.train.model.build import transformers_config
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, shard, whole
 
@@ -25,9 +25,9 @@ pytestmark = pytest.mark.component
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_parameters_have_their_names_of_the_hub(dtype: torch.dtype) -> None:
-    weights = Weights(parse(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))))
-    assert weights.parameters() == 3 + 60 + 30
-    found = dict(weights.each(dtype, single_experts=True))
+    weights = Weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))))
+    assert weights.count_parameters() == 3 + 60 + 30
+    found = dict(weights.iter_tensors(dtype, separate_experts=True))
 
     def of(name: str) -> torch.Tensor:
         return torch.from_numpy(whole("parameters", name, SHAPES[name])).to(dtype)
@@ -40,7 +40,7 @@ def test_parameters_have_their_names_of_the_hub(dtype: torch.dtype) -> None:
         assert torch.equal(torch.cat([gate, up]), of(GATE_UP)[expert])
         assert torch.equal(found[f"{prefix}.{expert}.down_proj.weight"], of(DOWN)[expert])
     assert len(found) == 2 + 3 * EXPERTS
-    assert torch.equal(dict(weights.each(dtype, single_experts=False))[GATE_UP], of(GATE_UP))
+    assert torch.equal(dict(weights.iter_tensors(dtype, separate_experts=False))[GATE_UP], of(GATE_UP))
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("qwen3_moe", True), ("mixtral", False), ("llama", False)])
@@ -49,12 +49,12 @@ def test_experts_are_written_as_transformers_finds_them(tmp_path: Path, model_ty
     experts = {"moe_intermediate_size": 8, "num_experts": 2, "num_local_experts": 2, "num_key_value_heads": 2}
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
     model = Model.model_validate({"config": fields, "parameters": 9999})
-    assert has_single_experts(model) is single
+    assert has_separate_experts(model) is single
     built = AutoModelForCausalLM.from_config(transformers_config(model, 16))
     tensors = [
         one
         for name, value in built.state_dict().items()
-        for one in (_as_on_the_hub(name, value) if single else [Tensor(name, value)])
+        for one in (_split_experts(name, value) if single else [NamedTensor(name, value)])
     ]
     write_weights(tmp_path, tensors, lambda size: None)
     built.config.save_pretrained(tmp_path)
@@ -63,7 +63,7 @@ def test_experts_are_written_as_transformers_finds_them(tmp_path: Path, model_ty
 
 
 def test_large_models_are_written_in_files_with_an_index(tmp_path: Path) -> None:
-    tensors = [Tensor(f"t{number}", torch.full((10,), float(number))) for number in range(5)]
+    tensors = [NamedTensor(f"t{number}", torch.full((10,), float(number))) for number in range(5)]
     assert write_weights(tmp_path, tensors, lambda size: None, max_file_bytes=80) == 200
     index = json.loads((tmp_path / INDEX).read_text())
     assert sorted(set(index["weight_map"].values())) == [f"model-0000{n}-of-00003.safetensors" for n in (1, 2, 3)]
@@ -73,12 +73,14 @@ def test_large_models_are_written_in_files_with_an_index(tmp_path: Path) -> None
 
 
 def test_a_small_model_is_one_file(tmp_path: Path) -> None:
-    write_weights(tmp_path, [Tensor("a", torch.zeros(3))], lambda size: None)
+    write_weights(tmp_path, [NamedTensor("a", torch.zeros(3))], lambda size: None)
     assert [p.name for p in tmp_path.iterdir()] == ["model.safetensors"]
 
 
 def test_what_others_are_to_load_they_may_read(tmp_path: Path) -> None:
-    write_weights(tmp_path, [Tensor(f"t{n}", torch.zeros(10)) for n in range(3)], lambda size: None, max_file_bytes=80)
+    write_weights(
+        tmp_path, [NamedTensor(f"t{n}", torch.zeros(10)) for n in range(3)], lambda size: None, max_file_bytes=80
+    )
     assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.safetensors")} == {0o644}
 
 
@@ -90,7 +92,7 @@ def test_the_model_is_known_from_the_manifest() -> None:
         "data": {"sources": [{"path": "/a"}, {"path": "/b"}]},
     }
     training = Training.model_validate(fields)
-    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, contract=contract(training), shards=())
+    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=contract(training), shards=())
     assert read_model(manifest).architecture() == training.model.architecture()
 
 
@@ -105,7 +107,7 @@ def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path:
     model = {"config": config, "parameters": 99999, "pretrained": str(tmp_path)}
     training = Training.model_validate({"steps": 9, "sequenceLength": 32, "model": model})
     transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
-    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, contract=contract(training), shards=())
+    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=contract(training), shards=())
     assert transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 

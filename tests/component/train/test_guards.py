@@ -119,7 +119,7 @@ def test_a_poisoned_sample_is_skipped_once_and_said(poisoned: Any) -> None:
     assert progress is not None and progress.skipped_steps == 1, "what the job's status and metrics say of it"
     (line,) = said(attempt, "was skipped on all ranks")
     assert POISONED_MODULE in line and str(samples) in line
-    records = [message for message in received if isinstance(message, messages.Record)]
+    records = [message for message in received if isinstance(message, messages.RankWarning)]
     assert [(message.rank, message.reason) for message in records] == [(0, "StepSkipped")]
     assert records[0].message == line
 
@@ -201,7 +201,7 @@ def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
         for rank in range(WORLD_SIZE):
             assert f"step 4: the weights of {POISONED_PARAMETER} are not finite" in attempt.output(rank)
             assert [held.checkpoint for held in running.held(rank)] == [CheckpointId(2, 1)]
-        asked = [message.rollback for message in received if isinstance(message, messages.RollbackAsked)]
+        asked = [message.rollback for message in received if isinstance(message, messages.RollbackRequested)]
         skip = Skip(first=32, end=64, rate_factor=0.5)
         assert [(one.to_step, one.skip) for one in asked] == [(2, skip)] * WORLD_SIZE
 
@@ -223,7 +223,7 @@ def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path
         attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), blacklist_limit=MICRO_BATCH - 1))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
-        asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackAsked)]
+        asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackRequested)]
     why = "step 1: more than 3 samples make losses that are not finite; look at the data"
     assert asked == [Rollback(message=why)] * WORLD_SIZE and why in attempt.output(1)
 

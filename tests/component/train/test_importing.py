@@ -12,8 +12,8 @@ import pytest
 from ciuic_api.training.compatibility import contract
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.storage.s3 import Store
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
@@ -80,16 +80,16 @@ def differing(folder: Path, shards: list[bytes]) -> list[str]:
     """Parameters that the shards have otherwise than `whole.pt`. In a process that has torch."""
     import torch
 
-    from ciuic_trainer.checkpointing.layout import places
+    from ciuic_trainer.checkpointing.layout import iter_partitions
 
     whole = torch.load(folder / "whole.pt")
-    ranks = [parse(memoryview(shard)) for shard in shards]
+    ranks = [parse_shard(memoryview(shard)) for shard in shards]
     found = []
-    for place in places(ranks[0].state["layout"], len(ranks)):
+    for place in iter_partitions(ranks[0].state["layout"], len(ranks)):
         expected = whole.pop(place.parameter)
         for kind, values in zip(("parameters", *MOMENTS), expected, strict=True):
             flat = [torch.frombuffer(bytearray(r.data(f"{kind}.{place.group}")), dtype=torch.float32) for r in ranks]
-            parts = [f[place.offset :][: len(place.real(rank))] for rank, f in enumerate(flat)]
+            parts = [f[place.offset :][: len(place.element_range(rank))] for rank, f in enumerate(flat)]
             if not torch.equal(torch.cat(parts), values.float().flatten()):
                 found.append(f"{kind} of {place.parameter}")
     return found + list(whole)
@@ -124,18 +124,18 @@ def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tm
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)
 
         checkpoint, fits = CheckpointId(STEPS, 1), contract(running.training)
-        run = RunStore(Store(s3.config()), RUN, world_size=2, contract=fits)
+        run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=fits)
         for rank in (0, 1):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
             with pinned:
-                ours = parse(payload)
-                theirs = parse(memoryview(b"".join(run.read_shard(checkpoint, rank).chunks)))
+                ours = parse_shard(payload)
+                theirs = parse_shard(memoryview(b"".join(run.read_shard(checkpoint, rank).chunks)))
                 assert theirs.specs == {name: spec for name, spec in ours.specs.items() if not name.startswith("rng.")}
                 assert [name for name in theirs.specs if theirs.data(name) != ours.data(name)] == []
                 assert [name for name in ours.state if ours.state[name] != theirs.state[name]] == ["train", "rng"]
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
-        run = RunStore(Store(s3.config()), RUN, world_size=1, contract=fits)
+        run = CheckpointRepository(Store(s3.config()), RUN, world_size=1, compatibility_key=fits)
         pod_tier.fetch({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
@@ -163,6 +163,6 @@ def test_stages_below_3(
     options = ("--endpoint", s3.endpoint, "--region", "us-east-1", "--path-style")
     arguments = (str(saved), str(file), f"s3://{s3.bucket}/{RUN}", *options)
     assert call(context, run_import, s3.environment(), arguments) is None
-    run = RunStore(Store(s3.config()), RUN, world_size=2, contract=contract(running.training))
+    run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=contract(running.training))
     shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank).chunks) for rank in (0, 1)]
     assert call(context, differing, saved, shards) == []

@@ -52,7 +52,7 @@ def test_it_waits_longer_than_a_stop_may_take(context: ForkServerContext, data: 
             while min(moved_at) < began + 2 * GRACE_SECONDS:  # who waits for a slow upload does not hang
                 assert all(process.is_alive() for process in attempt.processes), attempt.outputs()
                 time.sleep(0.05)
-                moved_at = [seen.moved_at_seconds for reader in readers if (seen := reader.read())]
+                moved_at = [seen.updated_at_seconds for reader in readers if (seen := reader.read())]
         assert attempt.wait() == (0, 0), attempt.outputs()
         for rank in (0, 1):
             newest = running.held(rank)[0]

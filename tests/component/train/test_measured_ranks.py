@@ -48,6 +48,6 @@ def test_a_slow_rank_gets_fewer_samples(context: ForkServerContext, data: Path, 
         assert attempt.wait() == (0, 0), attempt.outputs()
     shares = [attempt.records("start", rank)[0]["samples_of_ranks"] for rank in (0, 1)]
     assert shares[0] == shares[1] == [7, 1]
-    stays = ProgressReader(attempt.envs[0].progress_file).stays_seconds()
+    stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
     assert stays[Phase.RESTORE][0] == stays[Phase.COMPILE][0] == 1, "it does not train before its first step"
     assert sorted(attempt.losses()) == [1, 2] and attempt.losses(0) == attempt.losses(1)

@@ -109,7 +109,7 @@ def test_it_begins_with_pretrained_weights(
         for rank in (0, 1):
             (read,) = re.findall(r"^READ (\d+)$", attempt.output(rank), re.MULTILINE)
             assert int(read) == pytest.approx(sum(sizes) / 2, rel=0.02)
-        stays = ProgressReader(attempt.envs[0].progress_file).stays_seconds()
+        stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
         assert Phase.RESTORE in stays, "reading them may take longer than a rank has for its start"
         for file in folder.glob("*.safetensors"):
             file.unlink()

@@ -73,7 +73,7 @@ def test_a_table_says_where_the_time_went(recorded: tuple[Job, Attempt]) -> None
 def test_writing_it_is_no_step_that_hangs(recorded: tuple[Job, Attempt]) -> None:
     """Of a large model that takes minutes, and all other ranks wait."""
     record = ProgressReader(recorded[1].envs[0].progress_file)
-    assert record.stays_seconds()[Phase.PROFILE][0] == 1
+    assert record.read_phase_durations()[Phase.PROFILE][0] == 1
 
 
 def test_the_estimate_of_memory_is_what_was_needed(recorded: tuple[Job, Attempt]) -> None:

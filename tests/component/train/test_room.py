@@ -24,10 +24,10 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     from ciuic_trainer.system import cgroup_memory
     from ciuic_trainer.train.base.device import Device, room
 
-    def look() -> cgroup_memory.Memory:
-        return cgroup_memory.Memory(limit_bytes=limit_bytes)
+    def look() -> cgroup_memory.MemoryStats:
+        return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
 
-    cgroup_memory.look = look  # type: ignore[assignment]
+    cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
     env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
     found = room(Device(torch.device("cpu"), torch.cpu, "gloo"), env)

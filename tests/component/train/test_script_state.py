@@ -21,14 +21,14 @@ def refusals() -> list[str]:
     """Of a cursor that is a number, and of one that is an array."""
     import numpy as np
 
-    from ciuic_trainer.checkpoint import _require_readable
+    from ciuic_trainer.checkpoint import _require_loadable
     from ciuic_trainer.train.base.errors import TrainerError
 
     said = []
     for place in (7, np.arange(3)):
         cursor: Any = SimpleNamespace(state_dict=lambda place=place: {"place": place})
         try:
-            _require_readable([cursor])
+            _require_loadable([cursor])
             said.append("")
         except TrainerError as error:
             said.append(str(error))
@@ -46,11 +46,11 @@ def growth_of_a_partly_frozen_model() -> tuple[int, int]:
     """Bytes: as foreseen before the first step, and as it came."""
     import torch
 
-    from ciuic_trainer.checkpoint import _moments_to_come
+    from ciuic_trainer.checkpoint import _estimate_moment_bytes
 
     frozen, trained = torch.nn.Linear(64, 64).requires_grad_(False), torch.nn.Linear(64, 8)
     optimizer = torch.optim.AdamW([*frozen.parameters(), *trained.parameters()])
-    foreseen = _moments_to_come([optimizer])
+    foreseen = _estimate_moment_bytes([optimizer])
     trained(frozen(torch.ones(64))).sum().backward()
     optimizer.step()
     return foreseen, sum(moment.nbytes for one in optimizer.state.values() for moment in one.values() if moment.dim())
@@ -113,7 +113,7 @@ def rates(folder: Path) -> list[float]:
     found = []
     for restored in (None, CheckpointId(3, 1)):
         os.environ |= replace(env, restore=restored).to_environ()
-        checkpoint._script.cache_clear()
+        checkpoint._get_checkpointer.cache_clear()
         model = torch.nn.Linear(4, 4)
         engine, *_ = deepspeed.initialize(
             model=model, optimizer=torch.optim.AdamW(model.parameters(), lr=1.0), config=settings
@@ -134,11 +134,11 @@ def test_the_engines_own_scheduler_comes_back(context: ForkServerContext, tmp_pa
 
 def make_pools() -> int:
     """As a script does that tokenises its next samples."""
-    from ciuic_trainer.checkpoint import _keep_from_children
+    from ciuic_trainer.checkpoint import _reset_signal_in_children
 
     asked: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: asked.append(number))
-    _keep_from_children(signal.SIGTERM)
+    _reset_signal_in_children(signal.SIGTERM)
     for _ in range(30):
         with multiprocessing.get_context("fork").Pool(4) as pool:
             pool.map(abs, range(100))

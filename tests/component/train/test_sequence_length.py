@@ -19,11 +19,11 @@ RANKS = 2
 def one_has_little(limit_bytes: int) -> None:
     from ciuic_trainer.system import cgroup_memory
 
-    def look() -> cgroup_memory.Memory:
-        return cgroup_memory.Memory(limit_bytes=limit_bytes)
+    def look() -> cgroup_memory.MemoryStats:
+        return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
 
     if os.environ["RANK"] == "1":
-        cgroup_memory.look = look  # type: ignore[assignment]
+        cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
 
 
 def test_it_is_found_once(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ def test_its_own_work_takes_longer_and_that_of_its_peer_does_not(
 
 def work_seconds(attempt: Attempt) -> list[float]:
     """Medians of some steps."""
-    return [found.work_seconds for env in attempt.envs if (found := ProgressReader(env.progress_file).read())]
+    return [found.compute_seconds for env in attempt.envs if (found := ProgressReader(env.progress_file).read())]
 
 
 def is_slower(attempt: Attempt, times: float) -> bool:

@@ -17,7 +17,7 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
-from ciuic_trainer.checkpointing.shard_format import parse
+from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.ipc import messages
 from tests.component.train.test_guards import all_of
@@ -124,7 +124,7 @@ def test_the_best_checkpoint_is_known(clean: tuple[Job, Attempt]) -> None:
     """Of those that go to S3: the one that was evaluated best."""
     pinned, payload = clean[0].tier(0).open_verified(clean[0].newest())
     with pinned:
-        assert parse(payload).state["train"]["best_checkpoint"] == {"step": STEPS, "attempt": 1}
+        assert parse_shard(payload).state["train"]["best_checkpoint"] == {"step": STEPS, "attempt": 1}
 
 
 def test_people_see_one_line_per_step(clean: tuple[Job, Attempt]) -> None:
@@ -254,7 +254,7 @@ def test_sources_with_other_weights_go_on_where_they_were(context: ForkServerCon
 
 
 def other_value(shard: memoryview) -> None:
-    moments = parse(shard).data("exp_avg.0").cast("f")
+    moments = parse_shard(shard).data("exp_avg.0").cast("f")
     moments[0] += 1
 
 
@@ -339,4 +339,4 @@ def bring(
 def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
     pinned, payload = running.tier(rank).open_verified(running.newest())
     with pinned:
-        return bytes(parse(payload).data(tensor))
+        return bytes(parse_shard(payload).data(tensor))

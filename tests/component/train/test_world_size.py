@@ -14,9 +14,9 @@ import pytest
 import ciuic_api.wire.lineage
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import Gateway
@@ -61,8 +61,10 @@ class Run:
         folder = self.folder / f"job-{self.attempts}"
         return job(self.context, folder, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
 
-    def store(self, world_size: int) -> RunStore:
-        return RunStore(Store(self.s3.config()), "runs/team/tiny", world_size=world_size, contract="contract")
+    def store(self, world_size: int) -> CheckpointRepository:
+        return CheckpointRepository(
+            Store(self.s3.config()), "runs/team/tiny", world_size=world_size, compatibility_key="contract"
+        )
 
     def start(self, running: Job, restore: CheckpointId | None = None) -> Attempt:
         self.attempts += 1
@@ -83,9 +85,9 @@ class Run:
                     world_size=running.world_size,
                     checkpoint=checkpoint,
                     size_bytes=payload.nbytes,
-                    crc32s=checksums(payload),
+                    crc32s=compute_checksums(payload),
                 )
-                run.put_shard(record, Window(payload))
+                run.put_shard(record, MemoryReader(payload))
         assert run.commit(checkpoint, self.lineage) == []
         return checkpoint
 

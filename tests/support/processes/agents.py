@@ -16,7 +16,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
 from ciuic_trainer.agent.ranks import fork_server
 from ciuic_trainer.agent.ranks.processes import descendants
-from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 from tests.support import WORKLOADS
 from tests.support.waiting import eventually
 
@@ -136,8 +136,8 @@ class AgentProcess:
     def in_memory(self, rank: int) -> list[CheckpointId]:
         return [held.checkpoint for held in self.held(rank)]
 
-    def held(self, rank: int) -> list[Held]:
-        return self.tier(rank).held()
+    def held(self, rank: int) -> list[SnapshotHeader]:
+        return self.tier(rank).list_snapshots()
 
 
 def is_fork_server(pid: int) -> bool:

@@ -20,7 +20,7 @@ from typing import Any
 
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 from ciuic_trainer.ipc import progress
 from ciuic_trainer.ipc.progress import Progress, ProgressReader
 from ciuic_trainer.ipc.rank_env import RankEnv
@@ -192,8 +192,8 @@ class Job:
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.tier_folder(rank), rank, self.world_size)
 
-    def held(self, rank: int) -> list[Held]:
-        return self.tier(rank).held()
+    def held(self, rank: int) -> list[SnapshotHeader]:
+        return self.tier(rank).list_snapshots()
 
     def newest(self) -> CheckpointId:
         """The newest checkpoint that every rank holds, as the planner would choose it."""

@@ -6,9 +6,9 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState
 from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
-from ciuic_trainer.checkpointing.manifest import ShardRecord, best_of, checksums
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, read_best_checkpoint
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.builders import agent_config
 from tests.support.processes.agents import JOB_UID, attempt_link
@@ -19,8 +19,8 @@ PREFIX = "runs/team/tiny"
 FIRST = attempt_link(1)
 
 
-def new_run(s3: Gateway, contract: str = "contract", world_size: int = WORLD) -> RunStore:
-    return RunStore(Store(s3.config()), PREFIX, world_size=world_size, contract=contract)
+def new_run(s3: Gateway, contract: str = "contract", world_size: int = WORLD) -> CheckpointRepository:
+    return CheckpointRepository(Store(s3.config()), PREFIX, world_size=world_size, compatibility_key=contract)
 
 
 def config(s3: Gateway, uid: str = JOB_UID) -> AgentConfig:
@@ -31,24 +31,24 @@ def content(checkpoint: CheckpointId, rank: int, size_bytes: int = 1000) -> byte
     return (f"{checkpoint}/{rank};".encode() * size_bytes)[:size_bytes]
 
 
-def put(run: RunStore, checkpoint: CheckpointId, rank: int, size_bytes: int = 1000) -> None:
+def put(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, size_bytes: int = 1000) -> None:
     put_data(run, checkpoint, rank, content(checkpoint, rank, size_bytes))
 
 
-def put_data(run: RunStore, checkpoint: CheckpointId, rank: int, data: bytes) -> None:
+def put_data(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, data: bytes) -> None:
     payload = memoryview(data)
     record = ShardRecord(
         rank=rank,
         world_size=WORLD,
         checkpoint=checkpoint,
         size_bytes=len(data),
-        crc32s=checksums(payload),
-        best=best_of(payload),
+        crc32s=compute_checksums(payload),
+        best=read_best_checkpoint(payload),
     )
-    run.put_shard(record, Window(payload))
+    run.put_shard(record, MemoryReader(payload))
 
 
-def save(run: RunStore, step: int, link: Attempt, lineage: tuple[Attempt, ...] = ()) -> CheckpointId:
+def save(run: CheckpointRepository, step: int, link: Attempt, lineage: tuple[Attempt, ...] = ()) -> CheckpointId:
     checkpoint = CheckpointId(step, link.attempt)
     for rank in range(WORLD):
         put(run, checkpoint, rank)
@@ -56,7 +56,9 @@ def save(run: RunStore, step: int, link: Attempt, lineage: tuple[Attempt, ...] =
     return checkpoint
 
 
-def look(s3: Gateway, run: RunStore, attempt: int = 9, parent: int | None = None, **told: object) -> RunState:
+def look(
+    s3: Gateway, run: CheckpointRepository, attempt: int = 9, parent: int | None = None, **told: object
+) -> RunState:
     watch = RunWatch(config(s3), "boot", run)
     watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **told)  # type: ignore[arg-type]
     watch.look(attempt)
@@ -64,7 +66,7 @@ def look(s3: Gateway, run: RunStore, attempt: int = 9, parent: int | None = None
     return watch.seen
 
 
-def read(run: RunStore, checkpoint: CheckpointId, rank: int) -> bytes:
+def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int) -> bytes:
     _, pieces = run.read_shard(checkpoint, rank)
     return b"".join(pieces)
 

@@ -216,7 +216,7 @@ def _chaos(what: Chaos) -> Any:
     @contextmanager
     def befalls(stepper: Any) -> Iterator[None]:
         if stepper.env.rank == 1:
-            fault_injection.INFLICT[what]()
+            fault_injection.FAULT_HANDLERS[what]()
         yield
 
     return befalls

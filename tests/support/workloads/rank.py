@@ -193,10 +193,10 @@ def data(url: str, size_bytes: str, crc32: str) -> None:
     from ciuic_trainer.ipc import data_requests
     from ciuic_trainer.ipc.rank_env import RankEnv
 
-    folder = RankEnv.from_environ(os.environ).data_folder
+    folder = RankEnv.from_environ(os.environ).data_dir
     assert folder is not None
     file = data_requests.DataFile(name="tokens", url=url, size_bytes=int(size_bytes), crc32=int(crc32))
-    data_requests.ask(folder, "0", [file])
+    data_requests.request_files(folder, "0", [file])
     while not (folder / "tokens").exists():
         time.sleep(TICK_SECONDS)
     keys = [name for name in os.environ if name.startswith("AWS_") and "KEY" in name]
@@ -207,15 +207,15 @@ def diverge() -> None:
     """Asks to leave out what comes after what it was told to leave out, and ends."""
     from ciuic_api.wire.lineage import Skip
     from ciuic_api.wire.messages import Rollback
-    from ciuic_trainer.ipc.messages import Record, RollbackAsked, Sender
+    from ciuic_trainer.ipc.messages import RankWarning, RollbackRequested, Sender
     from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     sender = Sender(env.messages_socket)
-    sender.send(Record(env.rank, "StepSkipped", "step 7 was skipped"))
+    sender.send(RankWarning(env.rank, "StepSkipped", "step 7 was skipped"))
     last = max((skip.end for skip in env.skips), default=0)
     asked = Rollback(message="the loss is not finite", to_step=5, skip=Skip(first=last, end=last + 16))
-    sender.send(RollbackAsked(env.rank, asked))
+    sender.send(RollbackRequested(env.rank, asked))
     os._exit(1)
 
 
@@ -236,7 +236,7 @@ def log(text: str) -> None:
     """Writes a file about itself and ends well."""
     from ciuic_trainer.ipc.rank_env import RankEnv
 
-    folder = RankEnv.from_environ(os.environ).log_folder
+    folder = RankEnv.from_environ(os.environ).log_dir
     folder.mkdir(parents=True)
     (folder / "steps").write_text(text)
 
@@ -248,14 +248,14 @@ def log_and_wait(trigger: str) -> None:
     from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
-    env.log_folder.mkdir(parents=True)
-    (env.log_folder / "steps").write_text("a step\n")
+    env.log_dir.mkdir(parents=True)
+    (env.log_dir / "steps").write_text("a step\n")
     tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
     tier.prepare(8, 1)
     tier.write(CheckpointId(1, env.attempt), persist=True, chunks=[memoryview(b"a shard.")], size_bytes=8)
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
-    with (env.log_folder / "steps").open("a") as file:
+    with (env.log_dir / "steps").open("a") as file:
         file.write("why it failed\n")
     sys.exit(1)
 
@@ -296,14 +296,14 @@ def bar(trigger: str) -> None:
 
 def profile(trigger: str) -> None:
     """Leaves a trace when the file appears, and ends well."""
-    from ciuic_trainer.ipc.messages import Profiled, Sender
+    from ciuic_trainer.ipc.messages import ProfileWritten, Sender
     from ciuic_trainer.ipc.rank_env import RankEnv
 
     env = RankEnv.from_environ(os.environ)
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
     (env.progress_file.parent / "trace").write_text("of two steps")
-    Sender(env.messages_socket).send(Profiled(env.rank, "trace"))
+    Sender(env.messages_socket).send(ProfileWritten(env.rank, "trace"))
 
 
 def meet() -> None:

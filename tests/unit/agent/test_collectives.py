@@ -15,7 +15,7 @@ def test_a_rank_may_be_in_many_groups() -> None:
         for turn in range(3)
         for group in range(24)
     ]
-    assert {call.group for call in flight_recorder.telling(calls, ranks=8)} == {call.group for call in calls}
+    assert {call.group for call in flight_recorder.select_for_report(calls, ranks=8)} == {call.group for call in calls}
 
 
 def test_each_backend_of_a_group_counts_for_itself(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_each_backend_of_a_group_counts_for_itself(tmp_path: Path) -> None:
 
     file = tmp_path / "answer"
     file.write_text("\n".join((dump("gloo:broadcast", 28, 29, 30), dump("nccl:_all_gather_base", 6, 7))))
-    told = flight_recorder.telling(flight_recorder.answered(file), ranks=1)
+    told = flight_recorder.select_for_report(flight_recorder.read_dump(file), ranks=1)
     assert told == (
         Collective(group="gloo:0", number=29, operation="broadcast", completed=True),
         Collective(group="gloo:0", number=30, operation="broadcast", completed=True),

@@ -6,7 +6,7 @@ import pytest
 
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, FailureKind
 from ciuic_trainer.agent.ranks.exit_cause import describe
-from ciuic_trainer.system.cgroup_memory import Memory, detect_oom_kill, look, own_group
+from ciuic_trainer.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
 MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the folder"
@@ -101,7 +101,7 @@ def test_equal_failures_are_equal_whatever_their_temporary_files_are_called() ->
 
 
 def test_what_the_kernel_killed_for_memory_says_so() -> None:
-    before, after = Memory(1, 300 << 20), Memory(2, 300 << 20)
+    before, after = MemoryStats(1, 300 << 20), MemoryStats(2, 300 << 20)
     assert detect_oom_kill(before, before) is None
     killed = detect_oom_kill(before, after)
     assert killed is not None
@@ -120,20 +120,20 @@ def test_what_the_kernel_killed_for_memory_says_so() -> None:
     ],
 )
 def test_a_container_far_from_its_limit_was_not_killed_for_it(peak_gib: int, where: str) -> None:
-    after = Memory(1, 64 << 30, peak_bytes=peak_gib << 30)
-    failure = describe(0, -9, [], 0.0, detect_oom_kill(Memory(0, 64 << 30), after))
+    after = MemoryStats(1, 64 << 30, peak_bytes=peak_gib << 30)
+    failure = describe(0, -9, [], 0.0, detect_oom_kill(MemoryStats(0, 64 << 30), after))
     assert failure.cause.startswith(f"out of memory {where}")
     assert failure.kind is (FailureKind.NODE_OUT_OF_MEMORY if peak_gib == 20 else FailureKind.OUT_OF_MEMORY)
 
 
 def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
-    assert look(tmp_path) == Memory()
+    assert read_memory_stats(tmp_path) == MemoryStats()
     (tmp_path / "memory").mkdir()
     (tmp_path / "memory/memory.oom_control").write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n")
     (tmp_path / "memory/memory.limit_in_bytes").write_text("9223372036854771712\n")
     (tmp_path / "memory/memory.usage_in_bytes").write_text("700\n")
     (tmp_path / "memory/memory.stat").write_text("cache 500\nrss 200\nshmem 100\n")
-    assert look(tmp_path) == Memory(3, None, used_bytes=300)
+    assert read_memory_stats(tmp_path) == MemoryStats(3, None, used_bytes=300)
     (tmp_path / "memory.events").write_text("low 0\noom 5\noom_kill 4\n")
     (tmp_path / "memory.max").write_text("1073741824\n")
     (tmp_path / "memory.current").write_text("900\n")
@@ -142,17 +142,17 @@ def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
     (tmp_path / "memory.pressure").write_text(
         "some avg10=9.00 avg60=8.00 avg300=1.00 total=7\nfull avg10=1.00 avg60=2.50 avg300=3.00 total=4\n"
     )
-    assert look(tmp_path) == Memory(4, 1 << 30, used_bytes=400, peak_bytes=1000, stalled=0.025)
+    assert read_memory_stats(tmp_path) == MemoryStats(4, 1 << 30, used_bytes=400, peak_bytes=1000, stalled=0.025)
 
 
 def test_a_privileged_container_is_known_among_its_node_s_groups(tmp_path: Path) -> None:
     """With version 2 it sees them all, from the top."""
     groups, mine = tmp_path / "cgroup", tmp_path / "kubepods/pod1/container"
     groups.write_text("0::/kubepods/pod1/container\n")
-    assert own_group(tmp_path, groups) == tmp_path, "another container sees its own at the top"
+    assert find_own_cgroup(tmp_path, groups) == tmp_path, "another container sees its own at the top"
     mine.mkdir(parents=True)
     (mine / "memory.events").write_text("oom_kill 1\n")
-    assert own_group(tmp_path, groups) == mine
+    assert find_own_cgroup(tmp_path, groups) == mine
 
 
 def test_the_same_failure_has_the_same_fingerprint() -> None:

@@ -11,7 +11,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent.ranks.launch import Launch
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.system.cgroup_cpu import cpus
+from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 from tests.support.builders import agent_config
 
 GIVEN = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
@@ -89,7 +89,7 @@ def test_threads_fit_the_containers_limit(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert cpus(tmp_path) == most
+    assert count_usable_cpus(tmp_path) == most
 
 
 def test_the_trainer_keeps_its_memory_in_segments_that_grow_and_a_script_has_its_own_way(tmp_path: Path) -> None:

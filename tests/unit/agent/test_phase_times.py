@@ -26,7 +26,7 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[
             clock[0] += seconds
             move(writer)
         reader = ProgressReader(tmp_path / "record")
-        return {time.phase: (time.count, time.p99_seconds) for time in phase_times([reader.stays_seconds()])}
+        return {time.phase: (time.count, time.p99_seconds) for time in phase_times([reader.read_phase_durations()])}
 
     return after
 
@@ -83,8 +83,11 @@ def test_what_only_repeats_the_phase_is_no_movement(told: Callable[..., dict[str
 
 
 def test_the_newest_are_kept(told: Callable[..., dict[str, tuple[int, float]]]) -> None:
-    slow, quick = [(9.0, step(1)), (9.0, step(2))] * 10, [(1.0, step(3)), (1.0, step(4))] * (phase_durations.KEPT // 2)
-    assert told((0.0, enter(Phase.STEP)), *slow, *quick)["step"] == (20 + phase_durations.KEPT, 1.0)
+    slow, quick = (
+        [(9.0, step(1)), (9.0, step(2))] * 10,
+        [(1.0, step(3)), (1.0, step(4))] * (phase_durations.MAX_SAMPLES // 2),
+    )
+    assert told((0.0, enter(Phase.STEP)), *slow, *quick)["step"] == (20 + phase_durations.MAX_SAMPLES, 1.0)
 
 
 def test_of_many_ranks_the_slowest_is_told_and_the_count_of_one() -> None:

@@ -113,14 +113,14 @@ def mount_store_keys(directory: Path, version: str) -> None:
     (directory / version).mkdir()
     (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-access-key-id")
     (directory / version / "AWS_SECRET_ACCESS_KEY").write_text(f"{version}-secret")
-    (directory / store_keys.VERSION).unlink(missing_ok=True)
-    (directory / store_keys.VERSION).symlink_to(version)
+    (directory / store_keys.DATA_SYMLINK).unlink(missing_ok=True)
+    (directory / store_keys.DATA_SYMLINK).symlink_to(version)
 
 
 def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
-    credentials = store_keys.session().get_credentials()
+    credentials = store_keys.create_session().get_credentials()
     mount_store_keys(tmp_path, "new")
     credentials.get_frozen_credentials()
     assert redact("old-secret new-secret new-access-key-id") == "*** *** ***"
@@ -135,7 +135,7 @@ def test_short_access_key_ids_are_not_masked(
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
     (tmp_path / "old/AWS_ACCESS_KEY_ID").write_text(key_id)
-    store_keys.session().get_credentials()
+    store_keys.create_session().get_credentials()
     assert redact(f"{key_id} old-secret") == f"{expected} ***"
 
 
@@ -143,6 +143,6 @@ def test_store_errors_are_redacted_before_truncation(tmp_path: Path, monkeypatch
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
     client = s3.Store(StoreConfig(bucket="bucket", prefix="run"))
-    with Stubber(client._client) as responses, pytest.raises(s3.Refused, match=r"\.\*\*\*"):
-        responses.add_client_error("get_object", "AccessDenied", "." * (s3.SAID_CHARACTERS - 8) + "old-secret")
+    with Stubber(client._client) as responses, pytest.raises(s3.StoreRejectedError, match=r"\.\*\*\*"):
+        responses.add_client_error("get_object", "AccessDenied", "." * (s3.MAX_ERROR_CHARACTERS - 8) + "old-secret")
         client.get("key")

@@ -9,12 +9,12 @@ import pytest
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier, restorer
 from ciuic_trainer.agent.checkpoints.restorer import Restoring
-from ciuic_trainer.storage.s3 import Unreachable
+from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.support.waiting import eventually
 
 
 async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    outcomes: list[Exception | None] = [Unreachable("bucket b does not answer")]
+    outcomes: list[Exception | None] = [StoreUnreachableError("bucket b does not answer")]
     monkeypatch.setattr(pod_tier, "fetch", lambda *_: outcomes[0])
     monkeypatch.setattr(restorer, "FETCH_AGAIN_SECONDS", 0.0)
     with ThreadPoolExecutor(1) as threads:

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from ciuic_trainer.agent.health.resource_pressure import Room, Volume, rooms, told
-from ciuic_trainer.system.cgroup_memory import Memory
+from ciuic_trainer.system.cgroup_memory import MemoryStats
 
 GIB = 2**30
 
 
-def short(memory: Memory, *volumes: Volume) -> tuple[str, ...]:
+def short(memory: MemoryStats, *volumes: Volume) -> tuple[str, ...]:
     return tuple(told({}, rooms(memory, volumes)).values())
 
 
@@ -21,18 +21,18 @@ def volume(path: str, free: float, size: float = 100.0, of_node: bool = False) -
 @pytest.mark.parametrize(
     "found",
     [
-        (Memory(limit_bytes=None, used_bytes=900 * GIB),),
-        (Memory(limit_bytes=100 * GIB, used_bytes=94 * GIB, stalled=0.05),),
-        (Memory(), volume("/data", 6), volume("/", 13, of_node=True), volume("/archive", 400, 90_000)),
+        (MemoryStats(limit_bytes=None, used_bytes=900 * GIB),),
+        (MemoryStats(limit_bytes=100 * GIB, used_bytes=94 * GIB, stalled=0.05),),
+        (MemoryStats(), volume("/data", 6), volume("/", 13, of_node=True), volume("/archive", 400, 90_000)),
     ],
     ids=["no limit", "near enough", "volumes with room"],
 )
-def test_nothing_is_short(found: tuple[Memory, *tuple[Volume, ...]]) -> None:
+def test_nothing_is_short(found: tuple[MemoryStats, *tuple[Volume, ...]]) -> None:
     assert short(*found) == ()
 
 
 def test_each_sentence_has_the_value_and_the_remedy() -> None:
-    memory = Memory(limit_bytes=64 * GIB, used_bytes=62 * GIB, stalled=0.3)
+    memory = MemoryStats(limit_bytes=64 * GIB, used_bytes=62 * GIB, stalled=0.3)
     found = short(memory, volume("/", 11, of_node=True), volume("/dev/shm", 0.01, 1.0), volume("/out", 4))
     assert found == (
         "uses 62.0 GiB of 64.0 GiB of memory and is killed at the limit; raise limits.memory of the trainer container in"
@@ -47,7 +47,7 @@ def test_each_sentence_has_the_value_and_the_remedy() -> None:
 
 def test_small_files_use_up_a_volume_that_has_room() -> None:
     def full(free_files: int, files: int, of_node: bool = False) -> tuple[str, ...]:
-        return short(Memory(), replace(volume("/out", 90, of_node=of_node), free_files=free_files, files=files))
+        return short(MemoryStats(), replace(volume("/out", 90, of_node=of_node), free_files=free_files, files=files))
 
     assert full(40, 1000) == ("has room for 40 more files (inodes) in /out; remove some there",)
     assert full(100, 1000, of_node=True) == (

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic_api.wire.messages import Collective, Stack
 from ciuic_operator.diagnosis.hang_attribution import named
-from ciuic_trainer.ipc.flight_recorder import telling
+from ciuic_trainer.ipc.flight_recorder import select_for_report
 
 RANKS, SEEDS = 4, 25
 Group = tuple[int, ...]
@@ -61,7 +61,9 @@ class Rank:
             for call, operation, _ in self.called
             for axis, group, number in [call]
         ]
-        return Stack(rank=self.number, frames=(f"team/train.py:{self.at} item",), collectives=telling(calls, RANKS))
+        return Stack(
+            rank=self.number, frames=(f"team/train.py:{self.at} item",), collectives=select_for_report(calls, RANKS)
+        )
 
 
 def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, list[Stack]]:

@@ -10,8 +10,8 @@ from ciuic_api.training.compatibility import contract
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner
-from ciuic_trainer.checkpointing.manifest import Damaged, read_manifest
-from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly, parse
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, read_manifest
+from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly, parse_shard
 from ciuic_trainer.train.data.dataset import read_manifest as read_data_manifest
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.optim.dynamic_accumulation import LoadState
@@ -24,7 +24,7 @@ SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}/rank-00000").read_bytes
 
 
 def test_golden_key_matches_the_job() -> None:
-    assert read_manifest(MANIFEST, CHECKPOINT).contract == contract(Training.model_validate(training_spec()))
+    assert read_manifest(MANIFEST, CHECKPOINT).compatibility_key == contract(Training.model_validate(training_spec()))
 
 
 def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
@@ -35,7 +35,7 @@ def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
 
 def test_checksums_use_the_block_size_of_the_manifest() -> None:
     record = read_manifest(MANIFEST, CHECKPOINT).shards[0]
-    blocks = [record.block(index) for index in range(len(record.crc32s))]
+    blocks = [record.block_range(index) for index in range(len(record.crc32s))]
     assert len(blocks) > 1
     assert tuple(zlib.crc32(SHARD[block.start : block.stop]) for block in blocks) == record.crc32s
 
@@ -48,7 +48,7 @@ def test_golden_owner_and_attempts_load() -> None:
 
 
 def test_golden_shard_state_loads() -> None:
-    state = parse(SHARD).state
+    state = parse_shard(SHARD).state
     digest = read_data_manifest(DIRECTORY / "data").digest()
     assert convert_strictly(state["run"], RunMetadata).data_digest == f"{digest} {digest}"
     train = state["train"]
@@ -61,7 +61,7 @@ def test_golden_shard_state_loads() -> None:
 
 @pytest.mark.parametrize("field", ["version", "block_size_bytes"])
 def test_manifest_fields_have_no_defaults_when_read(field: str) -> None:
-    with pytest.raises(Damaged, match=rf"missing field \S+\.{field}`, unknown field \S+\.renamed`"):
+    with pytest.raises(DamagedCheckpointError, match=rf"missing field \S+\.{field}`, unknown field \S+\.renamed`"):
         read_manifest(MANIFEST.replace(f'"{field}":'.encode(), b'"renamed":'), CHECKPOINT)
 
 

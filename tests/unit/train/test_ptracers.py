@@ -21,6 +21,6 @@ def test_a_rank_and_its_workers_may_be_read(monkeypatch: pytest.MonkeyPatch) -> 
     in_children: list[Any] = []
     monkeypatch.setattr(ctypes, "CDLL", lambda name: Library())
     monkeypatch.setattr(os, "register_at_fork", lambda *, after_in_child: in_children.append(after_in_child))
-    ptrace.allow()
+    ptrace.allow_tracing()
     in_children[0]()
     assert asked == [(0x59616D61, 2**64 - 1)] * 2

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.resharding import PARTITIONED, header, plan
-from ciuic_trainer.checkpointing.shard_format import Head, Shard, ShardIdentity, head, parse
+from ciuic_trainer.checkpointing.resharding import PARTITIONED, build_header, plan_reshard
+from ciuic_trainer.checkpointing.shard_format import Shard, ShardHeader, ShardIdentity, parse_header, parse_shard
 from tests.support.shards import BIAS, PADDING, shard
 
 CHECKPOINT = CheckpointId(60, 1)
@@ -15,13 +15,13 @@ SIZES = (1, 2, 3, 4, 7)
 
 
 def resharded(saved: list[bytes], rank: int, world_size: int) -> Shard:
-    heads: list[Head] = [found for data in saved if (found := head(memoryview(data))) is not None]
-    made = plan(heads[-1], rank, world_size)
-    parts = [header(made, rank, world_size, {source: heads[source] for source in made.sources}).header]
+    heads: list[ShardHeader] = [found for data in saved if (found := parse_header(memoryview(data))) is not None]
+    made = plan_reshard(heads[-1], rank, world_size)
+    parts = [build_header(made, rank, world_size, {source: heads[source] for source in made.sources}).header]
     for source, start, size_bytes in made.pieces:
         begin = heads[source].size_bytes + start if source is not None else 0
         parts.append(saved[source][begin : begin + size_bytes] if source is not None else bytes(size_bytes))
-    return parse(memoryview(b"".join(parts)))
+    return parse_shard(memoryview(b"".join(parts)))
 
 
 @pytest.mark.parametrize(("before", "after"), [*itertools.product(SIZES, SIZES)])
@@ -30,7 +30,7 @@ def test_it_is_what_that_rank_would_have_written(before: int, after: int) -> Non
     totals = dict.fromkeys(PARTITIONED, 0)
     for rank in range(after):
         ours = resharded(saved, rank, after)
-        wanted = parse(memoryview(shard(CHECKPOINT, rank, after)))
+        wanted = parse_shard(memoryview(shard(CHECKPOINT, rank, after)))
         assert ours.identity == ShardIdentity(checkpoint=CHECKPOINT, rank=rank, world_size=after)
         assert ours.state["train"] == wanted.state["train"] and ours.state["layout"] == wanted.state["layout"]
         assert ours.specs.keys() == wanted.specs.keys() - {"rng.python"} and ours.state["rng"] is None
@@ -45,9 +45,9 @@ def test_it_is_what_that_rank_would_have_written(before: int, after: int) -> Non
 
 def test_nothing_is_read_that_is_of_no_use() -> None:
     saved = [shard(CHECKPOINT, rank, 4) for rank in range(4)]
-    found = head(memoryview(saved[0]))
+    found = parse_header(memoryview(saved[0]))
     assert found is not None
-    assert plan(found, 1, 2).sources == [1, 2, 3]
-    assert plan(found, 1, 4).sources == [1]
-    wanted = plan(found, 0, 1, ["parameters"]).pieces
+    assert plan_reshard(found, 1, 2).sources == [1, 2, 3]
+    assert plan_reshard(found, 1, 4).sources == [1]
+    wanted = plan_reshard(found, 0, 1, ["parameters"]).pieces
     assert sum(piece.size_bytes for piece in wanted) == 4 * (3 + 30 + 60 + 2)

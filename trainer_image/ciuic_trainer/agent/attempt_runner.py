@@ -98,7 +98,7 @@ class AttemptRunner:
         match message:
             case messages.CheckpointWritten():
                 self._checkpoints.handle_checkpoint_written()
-            case messages.Profiled():
+            case messages.ProfileWritten():
                 directory = self._pod.launch.folder(self._pod.local.attempt)
                 self.diagnostics.upload_profile(directory / Path(message.name).name)
             case messages.RestoreFailed():

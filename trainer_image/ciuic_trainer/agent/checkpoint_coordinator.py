@@ -15,8 +15,8 @@ from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import Neighbours
 from ciuic_trainer.agent.peers.replicator import Copies
 from ciuic_trainer.agent.util.threads import Wakeup, in_thread
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.s3 import Refused, Store
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.s3 import Store, StoreRejectedError
 
 from .checkpoints import pod_tier
 from .peers import tls
@@ -159,13 +159,15 @@ class CheckpointCoordinator:
         self._uploader.order(orders)
 
 
-def _open_store(pod: PodState) -> tuple[RunStore | None, str]:
+def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     """Return the job's checkpoint store, if any, and an error message if its configuration is unusable."""
     config = pod.config.store
     if config is None:
         return None, ""
     try:
         store = Store(config)
-    except Refused as error:
+    except StoreRejectedError as error:
         return None, str(error)
-    return RunStore(store, config.prefix, world_size=pod.launch.world_size, contract=pod.config.compatibility_key), ""
+    return CheckpointRepository(
+        store, config.prefix, world_size=pod.launch.world_size, compatibility_key=pod.config.compatibility_key
+    ), ""

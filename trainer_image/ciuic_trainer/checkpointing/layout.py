@@ -12,7 +12,7 @@ Layout = list[list[Any]]
 """A layout lists `[name, shape]` pairs for each sub-group, for example `[[["model.norm.weight", [64]], ...], ...]`."""
 
 
-class Place(NamedTuple):
+class Partition(NamedTuple):
     """Locates a rank's partition of one parameter in the flat tensor of a ZeRO-3 sub-group."""
 
     parameter: str
@@ -22,17 +22,17 @@ class Place(NamedTuple):
     size: int
     """The partition has this many elements on every rank, including padding."""
 
-    def real(self, rank: int) -> range:
+    def element_range(self, rank: int) -> range:
         """Return the range of the flattened parameter's elements that `rank` holds, excluding padding."""
-        whole = math.prod(self.shape)
-        return range(min(rank * self.size, whole), min((rank + 1) * self.size, whole))
+        element_count = math.prod(self.shape)
+        return range(min(rank * self.size, element_count), min((rank + 1) * self.size, element_count))
 
 
-def places(layout: Layout, world_size: int) -> Iterator[Place]:
+def iter_partitions(layout: Layout, world_size: int) -> Iterator[Partition]:
     """Yield the location of each parameter's partition when the model is sharded over `world_size` ranks."""
-    for number, group in enumerate(layout):
+    for index, group in enumerate(layout):
         offset = 0
         for name, shape in group:
             size = -(-math.prod(shape) // world_size)
-            yield Place(name, tuple(shape), number, offset, size)
+            yield Partition(name, tuple(shape), index, offset, size)
             offset += size

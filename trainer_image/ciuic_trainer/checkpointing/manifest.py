@@ -8,14 +8,14 @@ import msgspec
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 
-from .shard_format import ShardFormatError, convert_strictly, head
+from .shard_format import ShardFormatError, convert_strictly, parse_header
 
 MANIFEST_VERSION = 1
 BLOCK_BYTES = 8 * 1024**2
 """Shards are checksummed in blocks of this size, so that part of a shard can be verified without reading all of it."""
 
 
-class Damaged(Exception):
+class DamagedCheckpointError(Exception):
     """The checkpoint is corrupt, incomplete or incompatible, and cannot be restored."""
 
 
@@ -34,20 +34,20 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     best: CheckpointId | None = msgspec.field(default=None, name="best_checkpoint")
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
 
-    def block(self, number: int) -> range:
+    def block_range(self, number: int) -> range:
         """Return the byte range of the given block within the shard."""
         return range(number * self.block_size_bytes, min((number + 1) * self.block_size_bytes, self.size_bytes))
 
 
-def checksums(payload: memoryview) -> tuple[int, ...]:
-    return tuple(zlib.crc32(payload[at : at + BLOCK_BYTES]) for at in range(0, payload.nbytes, BLOCK_BYTES))
+def compute_checksums(payload: memoryview) -> tuple[int, ...]:
+    return tuple(zlib.crc32(payload[offset : offset + BLOCK_BYTES]) for offset in range(0, payload.nbytes, BLOCK_BYTES))
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     version: int = MANIFEST_VERSION
     checkpoint: CheckpointId
     world_size: int
-    contract: str = msgspec.field(name="compatibility_key")
+    compatibility_key: str = msgspec.field(name="compatibility_key")
     shards: tuple[ShardRecord, ...]
     """The records of all shards, ordered by rank."""
 
@@ -64,34 +64,34 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
             )
         manifest = convert_strictly(stored, Manifest)
     except msgspec.DecodeError as error:
-        raise Damaged(f"its manifest cannot be read: {error}") from error
+        raise DamagedCheckpointError(f"its manifest cannot be read: {error}") from error
     if manifest.checkpoint != checkpoint or any(shard.checkpoint != checkpoint for shard in manifest.shards):
-        raise Damaged("its manifest lists shards of another checkpoint")
+        raise DamagedCheckpointError("its manifest lists shards of another checkpoint")
     if [shard.rank for shard in manifest.shards] != list(range(manifest.world_size)):
-        raise Damaged("its manifest does not list every rank's shard")
+        raise DamagedCheckpointError("its manifest does not list every rank's shard")
     if any(len(shard.crc32s) != -(-shard.size_bytes // shard.block_size_bytes) for shard in manifest.shards):
-        raise Damaged("its manifest does not have every block's checksum")
+        raise DamagedCheckpointError("its manifest does not have every block's checksum")
     return manifest
 
 
-def merged(recorded: Iterable[Attempt], told: Iterable[Attempt]) -> list[Attempt]:
+def merge_attempts(recorded: Iterable[Attempt], from_operator: Iterable[Attempt]) -> list[Attempt]:
     """Merge the attempt records in S3 with those from the operator, which take precedence, and sort them by number."""
-    links = {link.attempt: link for link in recorded} | {link.attempt: link for link in told}
+    links = {link.attempt: link for link in recorded} | {link.attempt: link for link in from_operator}
     return [links[number] for number in sorted(links)]
 
 
-def in_order_of_use(found: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
+def sort_for_restore(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
     """Sort checkpoints for a restore: those on the lineage of attempt `tip`, then the rest, each group newest first."""
-    everything = sorted(found, reverse=True)
-    mine = filter_by_lineage(everything, tip, attempts)
-    return [*mine, *(checkpoint for checkpoint in everything if checkpoint not in set(mine))]
+    newest_first = sorted(checkpoints, reverse=True)
+    current = filter_by_lineage(newest_first, tip, attempts)
+    return [*current, *(checkpoint for checkpoint in newest_first if checkpoint not in set(current))]
 
 
-def best_of(payload: memoryview) -> CheckpointId | None:
+def read_best_checkpoint(payload: memoryview) -> CheckpointId | None:
     """Return the best checkpoint recorded in a shard's header, or None if the header does not record one."""
     try:
-        found = head(payload)
-        noted = found.state["train"]["best_checkpoint"] if found is not None else None
+        header = parse_header(payload)
+        best = header.state["train"]["best_checkpoint"] if header is not None else None
     except (ShardFormatError, KeyError, TypeError):
         return None
-    return msgspec.convert(noted, CheckpointId | None)
+    return msgspec.convert(best, CheckpointId | None)

@@ -34,11 +34,11 @@ _FIELDS = struct.Struct("<8sQQIIQII")
 _CRC = struct.Struct("<I")
 _WORD = struct.Struct("<Q")
 _COMMIT_OFFSET = 512
-_SETTLED_OFFSET = 1024
-_WANTED_OFFSET = 1536
+_UPLOAD_FINISHED_OFFSET = 1024
+_UPLOAD_REQUESTED_OFFSET = 1536
 _COMMITTED = 0x636F6D6D69747465
-_SETTLED = 0x736574746C656421
-_WANTED = 0x77616E7465642121
+_UPLOAD_FINISHED = 0x736574746C656421
+_UPLOAD_REQUESTED = 0x77616E7465642121
 
 
 class MemoryTierError(Exception):
@@ -49,7 +49,7 @@ class MemoryTierFull(MemoryTierError):
     """The memory-backed volume is too small for the snapshot buffers."""
 
 
-class NotHeld(MemoryTierError):
+class SnapshotNotFoundError(MemoryTierError):
     """No complete buffer holds the requested checkpoint, or its buffer is being overwritten."""
 
 
@@ -58,7 +58,7 @@ class ShardCorrupt(MemoryTierError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
+class SnapshotHeader:
     """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `open_verified`."""
 
     checkpoint: CheckpointId
@@ -68,12 +68,12 @@ class Held:
     crc32: int
     persist: bool
     """True if the snapshot has been marked for upload to S3."""
-    settled: bool
+    upload_finished: bool
     """True if the snapshot's upload has finished or was canceled."""
 
     @property
     def pending(self) -> bool:
-        return self.persist and not self.settled
+        return self.persist and not self.upload_finished
 
 
 class Buffer:
@@ -88,7 +88,7 @@ class Buffer:
             os.close(self._descriptor)
             raise
 
-    def held(self) -> Held | None:
+    def read_header(self) -> SnapshotHeader | None:
         return _read_header(self._descriptor)
 
     def close(self) -> None:
@@ -112,14 +112,14 @@ class Reservation(Buffer):
     def begin(self, size_bytes: int) -> None:
         """Invalidate the buffer until the next `commit`, and allocate space for a payload of `size_bytes`."""
         os.pwrite(self._descriptor, _WORD.pack(0), _COMMIT_OFFSET)
-        os.pwrite(self._descriptor, _WORD.pack(0), _SETTLED_OFFSET)
-        os.pwrite(self._descriptor, _WORD.pack(0), _WANTED_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(0), _UPLOAD_FINISHED_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(0), _UPLOAD_REQUESTED_OFFSET)
         _allocate(self._descriptor, HEADER_BYTES + size_bytes)
 
-    def status(self) -> os.stat_result:
+    def stat(self) -> os.stat_result:
         return os.fstat(self._descriptor)
 
-    def area(self) -> mmap.mmap:
+    def map_buffer(self) -> mmap.mmap:
         """Map the whole buffer into memory. The mapping may be reused, but only written while the buffer is reserved."""
         return mmap.mmap(self._descriptor, 0)
 
@@ -129,48 +129,48 @@ class Reservation(Buffer):
             written = os.pwrite(self._descriptor, chunk, HEADER_BYTES + offset_bytes)
             chunk, offset_bytes = chunk[written:], offset_bytes + written
 
-    def commit(self, held: Held) -> None:
+    def commit(self, header: SnapshotHeader) -> None:
         """Write the header, mark the snapshot as complete and release the buffer."""
         fields = _FIELDS.pack(
             _MAGIC,
-            held.checkpoint.step,
-            held.checkpoint.attempt,
-            held.rank,
-            held.world_size,
-            held.size_bytes,
-            held.crc32,
-            held.persist,
+            header.checkpoint.step,
+            header.checkpoint.attempt,
+            header.rank,
+            header.world_size,
+            header.size_bytes,
+            header.crc32,
+            header.persist,
         )
         os.pwrite(self._descriptor, fields + _CRC.pack(zlib.crc32(fields)), 0)
         os.pwrite(self._descriptor, _WORD.pack(_COMMITTED), _COMMIT_OFFSET)
         self.close()
 
 
-class Pinned(Buffer):
+class PinnedBuffer(Buffer):
     """A complete buffer that cannot be overwritten while this object is open."""
 
     def payload(self) -> memoryview:
         """Return a read-only view of the snapshot. It is only valid while the buffer is pinned."""
-        held = self.held()
-        assert held is not None
-        area = mmap.mmap(self._descriptor, HEADER_BYTES + held.size_bytes, access=mmap.ACCESS_READ)
-        return memoryview(area)[HEADER_BYTES:]
+        header = self.read_header()
+        assert header is not None
+        mapping = mmap.mmap(self._descriptor, HEADER_BYTES + header.size_bytes, access=mmap.ACCESS_READ)
+        return memoryview(mapping)[HEADER_BYTES:]
 
-    def want(self) -> None:
+    def request_upload(self) -> None:
         """Mark this in-memory snapshot for upload to S3."""
-        os.pwrite(self._descriptor, _WORD.pack(_WANTED), _WANTED_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(_UPLOAD_REQUESTED), _UPLOAD_REQUESTED_OFFSET)
 
-    def settle(self) -> None:
+    def finish_upload(self) -> None:
         """Record that this snapshot's upload has finished or was canceled."""
-        os.pwrite(self._descriptor, _WORD.pack(_SETTLED), _SETTLED_OFFSET)
+        os.pwrite(self._descriptor, _WORD.pack(_UPLOAD_FINISHED), _UPLOAD_FINISHED_OFFSET)
 
 
 class MemoryTier:
-    def __init__(self, directory: Path, rank: int, world_size: int, most_buffers: int = BUFFERS) -> None:
+    def __init__(self, directory: Path, rank: int, world_size: int, max_buffers: int = BUFFERS) -> None:
         self._directory = directory
         self._rank = rank
         self._world_size = world_size
-        self._most_buffers = most_buffers
+        self._max_buffers = max_buffers
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
         """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
 
@@ -181,9 +181,11 @@ class MemoryTier:
         leave too little space for the others.
         """
         self._directory.mkdir(parents=True, exist_ok=True)
-        wanted = HEADER_BYTES + payload_bytes + GROWTH_BYTES
+        buffer_bytes = HEADER_BYTES + payload_bytes + GROWTH_BYTES
         volume = os.statvfs(self._directory)
-        buffers = self._most_buffers if volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * wanted else BUFFERS - 1
+        buffers = (
+            self._max_buffers if volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * buffer_bytes else BUFFERS - 1
+        )
         for number in range(buffers):
             descriptor = os.open(self._paths[number], os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -197,40 +199,44 @@ class MemoryTier:
                 os.close(descriptor)
         return buffers
 
-    def held(self) -> list[Held]:
+    def list_snapshots(self) -> list[SnapshotHeader]:
         """Return the headers of this rank's complete snapshots, newest first."""
-        found = [held for path in self._paths if (held := _peek(path)) is not None and self._is_ours(held)]
-        return sorted(found, key=lambda held: held.checkpoint, reverse=True)
+        headers = [
+            header for path in self._paths if (header := _peek_header(path)) is not None and self._matches_rank(header)
+        ]
+        return sorted(headers, key=lambda header: header.checkpoint, reverse=True)
 
     def upload_pending(self) -> bool:
         """Return whether any snapshot is waiting to be uploaded."""
-        return any(held.pending for held in self.held())
+        return any(header.pending for header in self.list_snapshots())
 
     def reserve(self, *, persist: bool) -> Reservation | None:
         """Lock a buffer for writing. Returns None if every buffer is pinned, holds the newest snapshot or awaits upload.
 
         A snapshot that awaits upload is only replaced if `persist` is true, meaning that the new one will be uploaded too.
         """
-        newest = next(iter(self.held()), None)
+        newest = next(iter(self.list_snapshots()), None)
 
-        def stays(held: Held | None) -> bool:
-            is_newest = held is not None and newest is not None and held.checkpoint == newest.checkpoint
-            return is_newest or (held is not None and held.pending and not persist)
+        def must_keep(header: SnapshotHeader | None) -> bool:
+            is_newest = header is not None and newest is not None and header.checkpoint == newest.checkpoint
+            return is_newest or (header is not None and header.pending and not persist)
 
         candidates: list[tuple[tuple[bool, bool, CheckpointId], Reservation]] = []
         for path in self._paths:
-            if stays(_peek(path)):
+            if must_keep(_peek_header(path)):
                 continue
             try:
                 buffer = Reservation(path, fcntl.LOCK_EX)
             except (BlockingIOError, FileNotFoundError):
                 continue
-            held = buffer.held()
-            pending = held is not None and held.pending
-            if stays(held):
+            header = buffer.read_header()
+            pending = header is not None and header.pending
+            if must_keep(header):
                 buffer.close()
                 continue
-            candidates.append(((held is not None, pending, held.checkpoint if held else CheckpointId(0, 0)), buffer))
+            candidates.append(
+                ((header is not None, pending, header.checkpoint if header else CheckpointId(0, 0)), buffer)
+            )
         candidates.sort(key=lambda candidate: candidate[0])
         for _, buffer in candidates[1:]:
             buffer.close()
@@ -272,32 +278,34 @@ class MemoryTier:
     ) -> None:
         """Mark the snapshot in a reserved buffer as complete and release the buffer."""
         reservation.commit(
-            Held(
+            SnapshotHeader(
                 checkpoint=checkpoint,
                 rank=self._rank,
                 world_size=self._world_size,
                 size_bytes=size_bytes,
                 crc32=crc32,
                 persist=persist,
-                settled=False,
+                upload_finished=False,
             )
         )
 
-    def pin(self, checkpoint: CheckpointId) -> tuple[Pinned, Held]:
+    def pin(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, SnapshotHeader]:
         """Protect a snapshot from being overwritten, without verifying it. Raises NotHeld if it is not in memory."""
-        for path in self._with(checkpoint):
+        for path in self._find_buffers(checkpoint):
             try:
-                buffer = Pinned(path, fcntl.LOCK_SH)
+                buffer = PinnedBuffer(path, fcntl.LOCK_SH)
             except (BlockingIOError, FileNotFoundError):
                 continue
-            held = buffer.held()
-            if held is not None and held.checkpoint == checkpoint and self._is_ours(held):
-                return buffer, held
+            header = buffer.read_header()
+            if header is not None and header.checkpoint == checkpoint and self._matches_rank(header):
+                return buffer, header
             buffer.close()
-        raise NotHeld(f"checkpoint {checkpoint} is not in memory")
+        raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
     @contextmanager
-    def open_unlocked(self, checkpoint: CheckpointId, piece_bytes: int) -> Iterator[tuple[Held, Iterator[bytes]]]:
+    def open_unlocked(
+        self, checkpoint: CheckpointId, piece_bytes: int
+    ) -> Iterator[tuple[SnapshotHeader, Iterator[bytes]]]:
         """Open a checkpoint without blocking its writer, and yield its header and an iterator over its payload.
 
         The iterator ends early if the buffer is overwritten. Raises NotHeld if the checkpoint is not in memory.
@@ -308,47 +316,51 @@ class MemoryTier:
             except FileNotFoundError:
                 continue
             with file:
-                held = _read_header(file.fileno())
-                if held is not None and held.checkpoint == checkpoint and self._is_ours(held):
-                    yield held, _read_pieces(file.fileno(), held, piece_bytes)
+                header = _read_header(file.fileno())
+                if header is not None and header.checkpoint == checkpoint and self._matches_rank(header):
+                    yield header, _read_pieces(file.fileno(), header, piece_bytes)
                     return
-        raise NotHeld(f"checkpoint {checkpoint} is not in memory")
+        raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
-    def open_verified(self, checkpoint: CheckpointId) -> tuple[Pinned, memoryview]:
+    def open_verified(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
         """Verify a snapshot and return its pinned buffer, which the caller must close, and its payload.
 
         Raises NotHeld if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
         """
-        pinned, held = self.pin(checkpoint)
+        pinned, header = self.pin(checkpoint)
         payload = pinned.payload()
-        if zlib.crc32(payload) != held.crc32:
+        if zlib.crc32(payload) != header.crc32:
             pinned.close()
             raise ShardCorrupt(f"the in-memory snapshot {checkpoint} of rank {self._rank} fails its checksum")
         return pinned, payload
 
     def discard(self, checkpoint: CheckpointId) -> bool:
         """Remove a snapshot from memory. Returns False if a reader has pinned it."""
-        for path in self._with(checkpoint):
+        for path in self._find_buffers(checkpoint):
             try:
                 buffer = Reservation(path, fcntl.LOCK_EX)
             except (BlockingIOError, FileNotFoundError):
                 continue
             with buffer:
-                held = buffer.held()
-                if held is not None and held.checkpoint == checkpoint:
+                header = buffer.read_header()
+                if header is not None and header.checkpoint == checkpoint:
                     buffer.begin(0)
-        return all(held.checkpoint != checkpoint for held in self.held())
+        return all(header.checkpoint != checkpoint for header in self.list_snapshots())
 
-    def _with(self, checkpoint: CheckpointId) -> list[Path]:
+    def _find_buffers(self, checkpoint: CheckpointId) -> list[Path]:
         """Find the buffers that hold a checkpoint without taking locks, which would make other snapshots appear missing."""
-        return [path for path in self._paths if (held := _peek(path)) is not None and held.checkpoint == checkpoint]
+        return [
+            path
+            for path in self._paths
+            if (header := _peek_header(path)) is not None and header.checkpoint == checkpoint
+        ]
 
-    def _is_ours(self, held: Held) -> bool:
+    def _matches_rank(self, header: SnapshotHeader) -> bool:
         """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
-        return (held.rank, held.world_size) == (self._rank, self._world_size)
+        return (header.rank, header.world_size) == (self._rank, self._world_size)
 
 
-def _peek(path: Path) -> Held | None:
+def _peek_header(path: Path) -> SnapshotHeader | None:
     """Read a buffer's header without locking it. Returns None if the buffer is missing or incomplete."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -360,7 +372,7 @@ def _peek(path: Path) -> Held | None:
         os.close(descriptor)
 
 
-def _read_header(descriptor: int) -> Held | None:
+def _read_header(descriptor: int) -> SnapshotHeader | None:
     """Read the header of an open buffer. Returns None if the buffer is incomplete."""
     raw = os.pread(descriptor, HEADER_BYTES, 0)
     if len(raw) < HEADER_BYTES or _WORD.unpack_from(raw, _COMMIT_OFFSET)[0] != _COMMITTED:
@@ -371,24 +383,24 @@ def _read_header(descriptor: int) -> Held | None:
     magic, step, attempt, rank, world_size, size_bytes, crc32, persist = _FIELDS.unpack(fields)
     if magic != _MAGIC:
         return None
-    return Held(
+    return SnapshotHeader(
         checkpoint=CheckpointId(step, attempt),
         rank=rank,
         world_size=world_size,
         size_bytes=size_bytes,
         crc32=crc32,
-        persist=bool(persist) or _WORD.unpack_from(raw, _WANTED_OFFSET)[0] == _WANTED,
-        settled=_WORD.unpack_from(raw, _SETTLED_OFFSET)[0] == _SETTLED,
+        persist=bool(persist) or _WORD.unpack_from(raw, _UPLOAD_REQUESTED_OFFSET)[0] == _UPLOAD_REQUESTED,
+        upload_finished=_WORD.unpack_from(raw, _UPLOAD_FINISHED_OFFSET)[0] == _UPLOAD_FINISHED,
     )
 
 
-def _read_pieces(descriptor: int, held: Held, piece_bytes: int) -> Iterator[bytes]:
+def _read_pieces(descriptor: int, header: SnapshotHeader, piece_bytes: int) -> Iterator[bytes]:
     """Yield the payload until it is overwritten. The last piece may be torn, so the reader must verify the checksum."""
-    for start in range(0, held.size_bytes, piece_bytes):
+    for start in range(0, header.size_bytes, piece_bytes):
         current = _read_header(descriptor)
-        if current is None or current.checkpoint != held.checkpoint:
+        if current is None or current.checkpoint != header.checkpoint:
             return
-        yield os.pread(descriptor, min(piece_bytes, held.size_bytes - start), HEADER_BYTES + start)
+        yield os.pread(descriptor, min(piece_bytes, header.size_bytes - start), HEADER_BYTES + start)
 
 
 def _allocate(descriptor: int, size_bytes: int) -> None:

@@ -7,17 +7,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .layout import Layout, Place, places
-from .shard_format import Head, ShardIdentity, ShardLayout, TensorSpec, layout
+from .layout import Layout, Partition, iter_partitions
+from .shard_format import ShardHeader, ShardIdentity, ShardLayout, TensorSpec, build_layout
 
 PARTITIONED = ("parameters", "exp_avg", "exp_avg_sq")
 """These fp32 tensors are partitioned across ranks. In a shard they are named `<kind>.<sub-group index>`."""
-BUFFER = "buffer."
+BUFFER_PREFIX = "buffer."
 """Tensors whose names start with this prefix are identical on all ranks."""
 _ELEMENT_BYTES = 4
 
 
-class Piece(NamedTuple):
+class SourceRange(NamedTuple):
     source: int | None
     """The rank whose saved shard contains these bytes, or None for zero padding."""
     start: int
@@ -26,81 +26,87 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Plan:
+class ReshardPlan:
     """Describes how to assemble one rank's shard from a checkpoint that was written at another world size."""
 
     specs: tuple[TensorSpec, ...]
-    pieces: tuple[Piece, ...]
+    pieces: tuple[SourceRange, ...]
     """The byte ranges to concatenate. Tensors keep the order that they have in the saved shards."""
-    accounted: range
+    digest_ranks: range
     """The new shard inherits the digests of these saved ranks, so that the sum over all ranks stays the same."""
 
     @property
     def sources(self) -> list[int]:
         """Return the saved ranks whose shard headers are needed to build the new shard."""
-        return sorted({piece.source for piece in self.pieces if piece.source is not None} | {*self.accounted})
+        return sorted({piece.source for piece in self.pieces if piece.source is not None} | {*self.digest_ranks})
 
 
-def nearest(rank: int, world_size: int, saved_world_size: int) -> int:
+def find_nearest_rank(rank: int, world_size: int, saved_world_size: int) -> int:
     """Return a saved rank whose partitions overlap those of `rank` at the new world size."""
     return rank * saved_world_size // world_size
 
 
-def plan(saved: Head, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> Plan:
+def plan_reshard(saved: ShardHeader, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ReshardPlan:
     """Plan the shard of `rank` at a new world size. `saved` can be the header of any shard, since all have the same layout."""
     saved_world = saved.identity.world_size
-    ours, theirs = (_by_group(saved.state["layout"], size) for size in (world_size, saved_world))
+    new_groups, saved_groups = (_group_partitions(saved.state["layout"], size) for size in (world_size, saved_world))
     specs: list[TensorSpec] = []
-    pieces: list[Piece] = []
+    pieces: list[SourceRange] = []
     for name, spec in saved.specs.items():
         kind, _, number = name.partition(".")
         start = saved.offsets[name] - saved.size_bytes
-        if name.startswith(BUFFER):
+        if name.startswith(BUFFER_PREFIX):
             specs.append(spec)
-            pieces.append(Piece(nearest(rank, world_size, saved_world), start, spec.size_bytes))
+            pieces.append(SourceRange(find_nearest_rank(rank, world_size, saved_world), start, spec.size_bytes))
         elif kind in kinds:
             group = int(number)
-            specs.append(TensorSpec(name, spec.dtype, (sum(place.size for place in ours[group]),)))
-            for mine, held in zip(ours[group], theirs[group], strict=True):
-                pieces += _partition(mine, held, rank, start)
+            specs.append(TensorSpec(name, spec.dtype, (sum(partition.size for partition in new_groups[group]),)))
+            for new_partition, saved_partition in zip(new_groups[group], saved_groups[group], strict=True):
+                pieces += _iter_source_ranges(new_partition, saved_partition, rank, start)
     first, end = (-(-bound * saved_world // world_size) for bound in (rank, rank + 1))
-    return Plan(tuple(specs), tuple(pieces), range(first, end))
+    return ReshardPlan(tuple(specs), tuple(pieces), range(first, end))
 
 
-def header(made: Plan, rank: int, world_size: int, heads: Mapping[int, Head]) -> ShardLayout:
+def build_header(
+    reshard_plan: ReshardPlan, rank: int, world_size: int, headers: Mapping[int, ShardHeader]
+) -> ShardLayout:
     """Build the header of a resharded shard from the headers of its source shards.
 
     Random number generator state belongs to one rank and cannot be resharded, so it is dropped.
     """
-    one = next(iter(heads.values()))
-    identity = ShardIdentity(checkpoint=one.identity.checkpoint, rank=rank, world_size=world_size)
+    reference = next(iter(headers.values()))
+    identity = ShardIdentity(checkpoint=reference.identity.checkpoint, rank=rank, world_size=world_size)
     state = {
-        **one.state,
-        "digests": _digests([heads[source].state["digests"] for source in made.accounted]),
+        **reference.state,
+        "digests": _sum_digests([headers[source].state["digests"] for source in reshard_plan.digest_ranks]),
         "rng": None,
     }
-    return layout(identity, made.specs, state)
+    return build_layout(identity, reshard_plan.specs, state)
 
 
-def _by_group(groups: Layout, world_size: int) -> list[list[Place]]:
-    found: list[list[Place]] = [[] for _ in groups]
-    for place in places(groups, world_size):
-        found[place.group].append(place)
-    return found
+def _group_partitions(groups: Layout, world_size: int) -> list[list[Partition]]:
+    grouped: list[list[Partition]] = [[] for _ in groups]
+    for partition in iter_partitions(groups, world_size):
+        grouped[partition.group].append(partition)
+    return grouped
 
 
-def _partition(mine: Place, held: Place, rank: int, start: int) -> Iterator[Piece]:
+def _iter_source_ranges(
+    new_partition: Partition, saved_partition: Partition, rank: int, start: int
+) -> Iterator[SourceRange]:
     """Yield the byte ranges that form a rank's new partition of one parameter. `start` is the sub-group's data offset."""
-    wanted = mine.real(rank)
-    at = wanted.start
-    while at < wanted.stop:
-        source, within = divmod(at, held.size)
-        end = min(wanted.stop, (source + 1) * held.size)
-        yield Piece(source, start + (held.offset + within) * _ELEMENT_BYTES, (end - at) * _ELEMENT_BYTES)
-        at = end
-    if padding := mine.size - len(wanted):
-        yield Piece(None, 0, padding * _ELEMENT_BYTES)
+    elements = new_partition.element_range(rank)
+    position = elements.start
+    while position < elements.stop:
+        source, within = divmod(position, saved_partition.size)
+        end = min(elements.stop, (source + 1) * saved_partition.size)
+        yield SourceRange(
+            source, start + (saved_partition.offset + within) * _ELEMENT_BYTES, (end - position) * _ELEMENT_BYTES
+        )
+        position = end
+    if padding := new_partition.size - len(elements):
+        yield SourceRange(None, 0, padding * _ELEMENT_BYTES)
 
 
-def _digests(each: Sequence[Mapping[str, int]]) -> dict[str, Any]:
-    return {kind: sum(digests[kind] for digests in each) % 2**64 for kind in PARTITIONED}
+def _sum_digests(per_rank: Sequence[Mapping[str, int]]) -> dict[str, Any]:
+    return {kind: sum(digests[kind] for digests in per_rank) % 2**64 for kind in PARTITIONED}

@@ -86,7 +86,7 @@ class ShardLayout:
             yield view
 
 
-def layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[str, Any]) -> ShardLayout:
+def build_layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[str, Any]) -> ShardLayout:
     """Build a shard's header and tensor order. `state` is JSON-serializable trainer state; floats are preserved exactly."""
     ordered = sorted(specs, key=lambda spec: (-ITEM_BYTES[spec.dtype], spec.name))  # keeps every tensor aligned
     if len({spec.name for spec in ordered}) != len(ordered):
@@ -112,7 +112,7 @@ def layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[
 
 
 @dataclass(frozen=True)
-class Head:
+class ShardHeader:
     """The parsed header of a checkpoint shard."""
 
     identity: ShardIdentity
@@ -143,16 +143,16 @@ class Shard:
         return self._payload[start : start + self.specs[name].size_bytes]
 
 
-def head(begin: memoryview) -> Head | None:
+def parse_header(prefix: memoryview) -> ShardHeader | None:
     """Parse the header from a shard's first bytes. Returns None if more bytes are needed. Raises ShardFormatError."""
-    length = int.from_bytes(begin[:_LENGTH_BYTES], "little")
+    length = int.from_bytes(prefix[:_LENGTH_BYTES], "little")
     start = _LENGTH_BYTES + length
     if length > _MAX_HEADER_BYTES:
         raise ShardFormatError(f"the shard header of {length} bytes is too large")
-    if begin.nbytes < max(start, _LENGTH_BYTES):
+    if prefix.nbytes < max(start, _LENGTH_BYTES):
         return None
     try:
-        entries = json.loads(bytes(begin[_LENGTH_BYTES:start]))
+        entries = json.loads(bytes(prefix[_LENGTH_BYTES:start]))
         metadata = entries.pop("__metadata__")
         if metadata["format"] != FORMAT:
             raise ShardFormatError(f"the shard has format {metadata['format']!r}; this version reads {FORMAT!r}")
@@ -164,21 +164,21 @@ def head(begin: memoryview) -> Head | None:
         specs = {name: TensorSpec(name, entry["dtype"], tuple(entry["shape"])) for name, entry in entries.items()}
         offsets = {name: start + entry["data_offsets"][0] for name, entry in entries.items()}
         ends = [offsets[name] + spec.size_bytes for name, spec in specs.items()]
-        return Head(identity, json.loads(metadata["state"]), specs, offsets, start, max(ends, default=start))
+        return ShardHeader(identity, json.loads(metadata["state"]), specs, offsets, start, max(ends, default=start))
     except ShardFormatError:
         raise
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ShardFormatError(f"unreadable header: {error!r}") from error
 
 
-def parse(payload: memoryview) -> Shard:
+def parse_shard(payload: memoryview) -> Shard:
     """Parse a complete shard without copying its tensors. Raises ShardFormatError."""
-    found = head(payload)
-    if found is None:
+    header = parse_header(payload)
+    if header is None:
         raise ShardFormatError(f"the shard is truncated: it ends inside its header after {payload.nbytes} bytes")
-    if found.total_bytes != payload.nbytes:
-        raise ShardFormatError(f"the header describes {found.total_bytes} bytes, the shard has {payload.nbytes}")
-    return Shard(found.identity, found.state, found.specs, found.offsets, payload)
+    if header.total_bytes != payload.nbytes:
+        raise ShardFormatError(f"the header describes {header.total_bytes} bytes, the shard has {payload.nbytes}")
+    return Shard(header.identity, header.state, header.specs, header.offsets, payload)
 
 
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:

@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 import torch
 
-from ciuic_trainer.checkpointing.layout import places
-from ciuic_trainer.checkpointing.resharding import BUFFER
+from ciuic_trainer.checkpointing.layout import iter_partitions
+from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX
 from ciuic_trainer.checkpointing.shard_format import Shard
 from ciuic_trainer.train.model.hf_names import parts
 
 
-class Tensor(NamedTuple):
+class NamedTensor(NamedTuple):
     name: str
     tensor: torch.Tensor
 
@@ -21,29 +21,29 @@ class Weights:
     def __init__(self, shard: Shard) -> None:
         """Wrap a shard of world size 1. Its memory must remain valid while this object is used."""
         self._shard = shard
-        self._places = list(places(shard.state["layout"], world_size=1))
+        self._partitions = list(iter_partitions(shard.state["layout"], world_size=1))
 
-    def parameters(self) -> int:
-        return sum(math.prod(place.shape) for place in self._places)
+    def count_parameters(self) -> int:
+        return sum(math.prod(partition.shape) for partition in self._partitions)
 
-    def each(self, dtype: torch.dtype, *, single_experts: bool) -> Iterator[Tensor]:
+    def iter_tensors(self, dtype: torch.dtype, *, separate_experts: bool) -> Iterator[NamedTensor]:
         """Yield the parameters, converted to `dtype` one at a time, and then the unconverted buffers."""
-        for place in self._places:
-            flat = torch.frombuffer(self._shard.data(f"parameters.{place.group}"), dtype=torch.float32)
-            whole = flat[place.offset : place.offset + place.size].reshape(place.shape)
-            found = whole.to(dtype, copy=True)
-            if single_experts:
-                yield from _as_on_the_hub(place.parameter, found)
+        for partition in self._partitions:
+            flat = torch.frombuffer(self._shard.data(f"parameters.{partition.group}"), dtype=torch.float32)
+            whole = flat[partition.offset : partition.offset + partition.size].reshape(partition.shape)
+            converted = whole.to(dtype, copy=True)
+            if separate_experts:
+                yield from _split_experts(partition.parameter, converted)
             else:
-                yield Tensor(place.parameter, found)
+                yield NamedTensor(partition.parameter, converted)
         for name, spec in self._shard.specs.items():
-            if name.startswith(BUFFER):
+            if name.startswith(BUFFER_PREFIX):
                 values = torch.frombuffer(self._shard.data(name), dtype=torch.float32)
-                yield Tensor(name.removeprefix(BUFFER), values.reshape(spec.shape).clone())
+                yield NamedTensor(name.removeprefix(BUFFER_PREFIX), values.reshape(spec.shape).clone())
 
 
-def _as_on_the_hub(name: str, tensor: torch.Tensor) -> Iterator[Tensor]:
+def _split_experts(name: str, tensor: torch.Tensor) -> Iterator[NamedTensor]:
     flat, start = tensor.flatten(), 0
     for part in parts(name, tensor.shape):
-        yield Tensor(part.name, flat[start : start + part.elements].reshape(part.shape))
+        yield NamedTensor(part.name, flat[start : start + part.elements].reshape(part.shape))
         start += part.elements

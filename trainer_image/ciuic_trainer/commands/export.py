@@ -21,21 +21,21 @@ from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.manifest import Manifest
-from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse
+from ciuic_trainer.checkpointing.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.storage.s3 import StoreError
 
 from .consolidate import Weights
-from .download import chosen, download, read_run_metadata
+from .download import download_parameters, read_run_metadata, select_checkpoint
 from .errors import ExportError
-from .hf_writer import has_single_experts, write_config, write_tokenizer, write_weights
-from .run_options import add_run_options, config_of_weights, open_run
+from .hf_writer import has_separate_experts, write_config, write_tokenizer, write_weights
+from .run_options import add_run_options, fetch_pretrained_config, open_run
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `ciuic-export` with the given arguments, or with `sys.argv` by default."""
-    options = _options(arguments)
+    options = _parse_options(arguments)
     try:
         export(options)
     except (ExportError, StoreError, ShardFormatError) as error:
@@ -44,45 +44,45 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def export(options: argparse.Namespace) -> None:
     """Export a checkpoint. On failure, removes the partial output and raises ExportError or StoreError."""
-    folder: Path = options.directory
-    if folder.exists():
-        raise ExportError(f"{folder} already exists; specify a new directory")
-    run = open_run(options, world_size=1, contract="")
-    manifest = chosen(run, options.checkpoint)
+    directory: Path = options.directory
+    if directory.exists():
+        raise ExportError(f"{directory} already exists; specify a new directory")
+    run = open_run(options, world_size=1, compatibility_key="")
+    manifest = select_checkpoint(run, options.checkpoint)
     model = read_model(manifest)
     metadata = read_run_metadata(run, manifest)
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    made = Path(tempfile.mkdtemp(prefix=f".{folder.name}-", dir=folder.parent))
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    staging = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))
     try:
         end_token = None
         if not options.no_tokenizer:
-            end_token = write_tokenizer(made, options.data or Path(metadata.data_paths[0]))
-        with tempfile.TemporaryDirectory(dir=made) as scratch:
+            end_token = write_tokenizer(staging, options.data or Path(metadata.data_paths[0]))
+        with tempfile.TemporaryDirectory(dir=staging) as scratch:
             file = Path(scratch) / "parameters"
-            download(run, manifest, file, lambda size_bytes: _bar("download", size_bytes))
-            shard = _open(file)
+            download_parameters(run, manifest, file, lambda size_bytes: _create_progress_bar("download", size_bytes))
+            shard = _open_shard(file)
             weights = Weights(shard)
             dtype = DTYPES[options.dtype]
-            with _bar("write", weights.parameters() * dtype.itemsize) as bar:
-                tensors = weights.each(dtype, single_experts=has_single_experts(model))
-                written = write_weights(made, tensors, bar.update)
-            began_with = config_of_weights(options, model.pretrained, Path(scratch))
-            write_config(made, model, metadata.sequence_length, began_with, dtype, end_token)
-        made.chmod(0o755)
-        made.rename(folder)
+            with _create_progress_bar("write", weights.count_parameters() * dtype.itemsize) as bar:
+                tensors = weights.iter_tensors(dtype, separate_experts=has_separate_experts(model))
+                written = write_weights(staging, tensors, bar.update)
+            pretrained_config = fetch_pretrained_config(options, model.pretrained, Path(scratch))
+            write_config(staging, model, metadata.sequence_length, pretrained_config, dtype, end_token)
+        staging.chmod(0o755)
+        staging.rename(directory)
     except BaseException:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
         raise
-    parameters = weights.parameters()
+    parameters = weights.count_parameters()
     print(
-        f"{folder}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {options.dtype}"
+        f"{directory}: checkpoint {manifest.checkpoint}, {parameters:,} parameters, {written:,} bytes of {options.dtype}"
     )
 
 
 def read_model(manifest: Manifest) -> Model:
     """Return the model that the checkpoint's compatibility key describes. Raises ExportError."""
     try:
-        return _decode_model(parse_key(manifest.contract)["model"])
+        return _decode_model(parse_key(manifest.compatibility_key)["model"])
     except (ValueError, KeyError) as error:
         raise ExportError(
             f"checkpoint {manifest.checkpoint} was not written by this version of the built-in trainer: {error}"
@@ -116,30 +116,30 @@ def _decode_model(stored: dict[str, Any]) -> Model:
     )
 
 
-def _open(file: Path) -> Shard:
+def _open_shard(file: Path) -> Shard:
     with file.open("rb") as opened:
-        return parse(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
+        return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
 
 
-def _bar(what: str, size_bytes: int) -> "tqdm[None]":
-    return tqdm(desc=f"{what:>9}", total=size_bytes, unit="B", unit_scale=True)
+def _create_progress_bar(label: str, size_bytes: int) -> "tqdm[None]":
+    return tqdm(desc=f"{label:>9}", total=size_bytes, unit="B", unit_scale=True)
 
 
-def _checkpoint(text: str) -> CheckpointId:
+def _parse_checkpoint(text: str) -> CheckpointId:
     checkpoint = CheckpointId.parse(text)
     if checkpoint is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not a checkpoint ID; use STEP.aATTEMPT, for example 1000.a1")
     return checkpoint
 
 
-def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
+def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="ciuic-export", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add_run_options(parser)
     parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="output directory; must not exist yet")
     parser.add_argument(
-        "--checkpoint", type=_checkpoint, metavar="STEP.aATTEMPT", help="checkpoint to export (default: newest)"
+        "--checkpoint", type=_parse_checkpoint, metavar="STEP.aATTEMPT", help="checkpoint to export (default: newest)"
     )
     parser.add_argument("--dtype", choices=DTYPES, default="bf16", help="data type of the weights (default: bf16)")
     parser.add_argument(

@@ -15,7 +15,7 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.dataset import TOKENIZER, read_manifest
 from ciuic_trainer.train.model.build import model_class, transformers_config
 
-from .consolidate import Tensor
+from .consolidate import NamedTensor
 from .errors import ExportError
 
 MAX_FILE_BYTES = 5 * 10**9
@@ -23,7 +23,10 @@ INDEX = "model.safetensors.index.json"
 
 
 def write_weights(
-    folder: Path, tensors: Iterable[Tensor], came: Callable[[int], object], max_file_bytes: int = MAX_FILE_BYTES
+    directory: Path,
+    tensors: Iterable[NamedTensor],
+    on_progress: Callable[[int], object],
+    max_file_bytes: int = MAX_FILE_BYTES,
 ) -> int:
     """Write safetensors files and return the total tensor bytes. A file only exceeds `max_file_bytes` if one tensor does."""
     files: list[list[str]] = []
@@ -33,8 +36,10 @@ def write_weights(
     def flush() -> None:
         nonlocal pending, pending_bytes
         if pending:
-            save_file(pending, folder / _part(len(files)), metadata={"format": "pt"})
-            (folder / _part(len(files))).chmod(0o644)  # safetensors creates files that only the owner can read
+            save_file(pending, directory / _temporary_name(len(files)), metadata={"format": "pt"})
+            (directory / _temporary_name(len(files))).chmod(
+                0o644
+            )  # safetensors creates files that only the owner can read
             files.append(list(pending))
         pending, pending_bytes = {}, 0
 
@@ -44,45 +49,52 @@ def write_weights(
         pending[name] = tensor.contiguous()
         pending_bytes += tensor.nbytes
         total_bytes += tensor.nbytes
-        came(tensor.nbytes)
+        on_progress(tensor.nbytes)
     flush()
-    _name(folder, files, total_bytes)
+    _finalize_files(directory, files, total_bytes)
     return total_bytes
 
 
-def _part(number: int) -> str:
+def _temporary_name(number: int) -> str:
     return f"part-{number}"
 
 
-def _name(folder: Path, files: list[list[str]], total_bytes: int) -> None:
+def _finalize_files(directory: Path, files: list[list[str]], total_bytes: int) -> None:
     """Give the weight files their final names, which include the file count, and write an index if there are several."""
     if len(files) == 1:
-        (folder / _part(0)).rename(folder / "model.safetensors")
+        (directory / _temporary_name(0)).rename(directory / "model.safetensors")
         return
     weight_map: dict[str, str] = {}
     for number, names in enumerate(files):
         file = f"model-{number + 1:05d}-of-{len(files):05d}.safetensors"
-        (folder / _part(number)).rename(folder / file)
+        (directory / _temporary_name(number)).rename(directory / file)
         weight_map |= dict.fromkeys(names, file)
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
-    (folder / INDEX).write_text(json.dumps(index, indent=2))
+    (directory / INDEX).write_text(json.dumps(index, indent=2))
 
 
-def has_single_experts(model: Model) -> bool:
+def has_separate_experts(model: Model) -> bool:
     """Return whether transformers loads this model's experts from separate `experts.N.gate_proj` style tensors.
 
     Models with other naming schemes, such as Mixtral, are exported with fused expert tensors, which transformers also loads.
     """
     if model.config is None:
         return True
-    known = get_checkpoint_conversion_mapping(model.config.model_type) or ()
-    return any("experts.*.gate_proj.weight" in pattern for one in known for pattern in one.source_patterns)
+    conversions = get_checkpoint_conversion_mapping(model.config.model_type) or ()
+    return any(
+        "experts.*.gate_proj.weight" in pattern for conversion in conversions for pattern in conversion.source_patterns
+    )
 
 
 def write_config(
-    folder: Path, model: Model, sequence_length: int, began_with: Path | None, dtype: torch.dtype, end_token: int | None
+    directory: Path,
+    model: Model,
+    sequence_length: int,
+    pretrained_config: Path | None,
+    dtype: torch.dtype,
+    end_token: int | None,
 ) -> None:
-    config = transformers_config(model, sequence_length, began_with)
+    config = transformers_config(model, sequence_length, pretrained_config)
     config.architectures = [model_class(config).__name__]
     config.dtype = dtype
     config.use_cache = True
@@ -90,10 +102,10 @@ def write_config(
     if isinstance(config, DeepseekV3Config):
         # transformers ignores these fields, but without them vLLM would ignore the router biases.
         config.topk_method, config.scoring_func = "noaux_tc", "sigmoid"
-    config.save_pretrained(folder)
+    config.save_pretrained(directory)
 
 
-def write_tokenizer(folder: Path, data: Path) -> int:
+def write_tokenizer(directory: Path, data: Path) -> int:
     """Export the tokenizer of the training data and return the ID of the end-of-document token."""
     try:
         end_token = read_manifest(data).end_token
@@ -103,5 +115,5 @@ def write_tokenizer(folder: Path, data: Path) -> int:
             f"the tokenizer cannot be read: {error}; specify its directory with --data, or pass --no-tokenizer"
         ) from error
     tokenizer.eos_token = tokenizer.convert_ids_to_tokens(end_token)
-    tokenizer.save_pretrained(folder)
+    tokenizer.save_pretrained(directory)
     return int(end_token)

@@ -22,12 +22,12 @@ from ciuic_api.spec.loader import documents
 from ciuic_api.training.compatibility import contract
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_trainer.checkpointing.layout import Layout, places
-from ciuic_trainer.checkpointing.manifest import ShardRecord, checksums
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
+from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.checkpointing.resharding import PARTITIONED
-from ciuic_trainer.checkpointing.shard_format import RunMetadata, ShardIdentity, layout
-from ciuic_trainer.storage.memory_reader import Window
+from ciuic_trainer.checkpointing.shard_format import RunMetadata, ShardIdentity, build_layout
+from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import StoreError
 from ciuic_trainer.train.base.errors import TrainerError
 from ciuic_trainer.train.checkpoints.digest import Piece, digest
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     options = parser.parse_args(arguments)
     try:
-        checkpoint, world_size = take_over(options)
+        checkpoint, world_size = import_checkpoint(options)
     except (ExportError, StoreError, TrainerError) as error:
         sys.exit(f"error: {error}")
     print(
@@ -66,8 +66,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
 
 
-def take_over(options: argparse.Namespace) -> tuple[CheckpointId, int]:
-    training = _training(options.job)
+def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
+    training = _read_training(options.job)
     if training.sequence_length == "auto":
         raise ExportError("training.sequenceLength is auto, but the checkpoint does not record it; set it to a number")
     paths = [source.path for source in training.data.all_sources()]
@@ -78,27 +78,29 @@ def take_over(options: argparse.Namespace) -> tuple[CheckpointId, int]:
         )
     sources = options.data or [Path(path) for path in paths]
     data = " ".join(read_manifest(source).digest() for source in sources)
-    saved = DeepSpeedCheckpoint(_tagged(options.directory, options.tag))
+    saved = DeepSpeedCheckpoint(_resolve_tag(options.directory, options.tag))
     _require_model(saved.layout, training)
-    fits = contract(training)
-    run = open_run(options, world_size=saved.world_size, contract=fits)
-    if run.attempts() or run.checkpoints():
+    key = contract(training)
+    run = open_run(options, world_size=saved.world_size, compatibility_key=key)
+    if run.list_attempts() or run.list_checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
     metadata = RunMetadata(
-        compatibility_key=fits, data_digest=data, sequence_length=training.tokens_of_sample(), data_paths=tuple(paths)
+        compatibility_key=key, data_digest=data, sequence_length=training.tokens_of_sample(), data_paths=tuple(paths)
     )
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
-        _upload(run, _shard(saved, rank, metadata), identity)
+        _upload(run, _build_snapshot(saved, rank, metadata), identity)
     run.commit(checkpoint, [Attempt(attempt=ATTEMPT)])
     return checkpoint, saved.world_size
 
 
-def _training(job: Path) -> Training:
+def _read_training(job: Path) -> Training:
     try:
-        found = next(one for one in documents(job.read_text(encoding="utf-8")) if one.get("kind", KIND) == KIND)
-        return Training.model_validate(without_nulls(found["spec"]["training"]))
+        document = next(
+            candidate for candidate in documents(job.read_text(encoding="utf-8")) if candidate.get("kind", KIND) == KIND
+        )
+        return Training.model_validate(without_nulls(document["spec"]["training"]))
     except pydantic.ValidationError as error:
         first = error.errors()[0]
         field = ".".join(str(part) for part in ("spec.training", *first["loc"]))
@@ -111,30 +113,32 @@ def _training(job: Path) -> Training:
         raise ExportError(f"{job} contains no DeepSeekJob with a spec.training") from error
 
 
-def _tagged(folder: Path, tag: str | None) -> Path:
+def _resolve_tag(directory: Path, tag: str | None) -> Path:
     try:
-        return folder / (tag or (folder / "latest").read_text().strip())
+        return directory / (tag or (directory / "latest").read_text().strip())
     except OSError as error:
-        raise ExportError(f"{folder} has no file `latest`; select a subdirectory with --tag") from error
+        raise ExportError(f"{directory} has no file `latest`; select a subdirectory with --tag") from error
 
 
 def _require_model(groups: Layout, training: Training) -> None:
     with torch.device("meta"):
         model = build_model(transformers_config(training.model, training.tokens_of_sample()))
-    ours = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
-    theirs = {name: shape for group in groups for name, shape in group}
-    if differing := sorted(name for name in {*ours, *theirs} if ours.get(name) != theirs.get(name)):
+    model_shapes = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
+    saved_shapes = {name: shape for group in groups for name, shape in group}
+    if differing := sorted(
+        name for name in {*model_shapes, *saved_shapes} if model_shapes.get(name) != saved_shapes.get(name)
+    ):
         name = differing[0]
         raise ExportError(
-            f"{name} has shape {ours.get(name, 'none')} in training.model but {theirs.get(name, 'none')} in the checkpoint,"
+            f"{name} has shape {model_shapes.get(name, 'none')} in training.model but {saved_shapes.get(name, 'none')} in the checkpoint,"
             f" and there are {len(differing) - 1} more differences; correct training.model, or import a checkpoint"
             " that was saved without tensor or expert parallelism"
         )
 
 
-def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snapshot:
+def _build_snapshot(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snapshot:
     """Convert one rank of a DeepSpeed checkpoint to a snapshot in the built-in trainer's format."""
-    tensors, scaler = saved.tensors(rank), saved.loss_scaler()
+    tensors, scaler = saved.read_tensors(rank), saved.loss_scaler()
     state = {
         "run": msgspec.to_builtins(metadata),
         "train": msgspec.to_builtins(TrainState(step=saved.steps, skipped_steps=saved.skipped_steps)),
@@ -148,25 +152,25 @@ def _shard(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata) -> Snap
         "loss_scale": get_scaler_state(scaler) if scaler else {},
         "layout": saved.layout,
         "rng": None,
-        "digests": _digests(tensors, saved.layout, rank, saved.world_size),
+        "digests": _compute_digests(tensors, saved.layout, rank, saved.world_size),
     }
     return Snapshot(tensors, state)
 
 
-def _digests(tensors: Mapping[str, torch.Tensor], groups: Layout, rank: int, world_size: int) -> dict[str, int]:
+def _compute_digests(tensors: Mapping[str, torch.Tensor], groups: Layout, rank: int, world_size: int) -> dict[str, int]:
     pieces: list[list[Piece]] = [[] for _ in groups]
-    for place in places(groups, world_size):
-        held = place.real(rank)
-        pieces[place.group].append(Piece(place.parameter, place.offset, held.start, len(held)))
+    for partition in iter_partitions(groups, world_size):
+        elements = partition.element_range(rank)
+        pieces[partition.group].append(Piece(partition.parameter, partition.offset, elements.start, len(elements)))
     return {
         kind: sum(digest(tensors[f"{kind}.{number}"], group) for number, group in enumerate(pieces)) % 2**64
         for kind in PARTITIONED
     }
 
 
-def _upload(run: RunStore, shard: Snapshot, identity: ShardIdentity) -> None:
+def _upload(run: CheckpointRepository, shard: Snapshot, identity: ShardIdentity) -> None:
     with tempfile.TemporaryFile() as file:
-        for chunk in layout(identity, shard.specs(), shard.state).chunks(shard.data):
+        for chunk in build_layout(identity, shard.specs(), shard.state).chunks(shard.data):
             file.write(chunk)
         file.flush()
         payload = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
@@ -175,9 +179,9 @@ def _upload(run: RunStore, shard: Snapshot, identity: ShardIdentity) -> None:
             world_size=identity.world_size,
             checkpoint=identity.checkpoint,
             size_bytes=payload.nbytes,
-            crc32s=checksums(payload),
+            crc32s=compute_checksums(payload),
         )
-        run.put_shard(record, Window(payload))
+        run.put_shard(record, MemoryReader(payload))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
 
 from .errors import ExportError
@@ -21,26 +21,28 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def open_run(options: argparse.Namespace, *, world_size: int, contract: str) -> RunStore:
+def open_run(options: argparse.Namespace, *, world_size: int, compatibility_key: str) -> CheckpointRepository:
     bucket, _, prefix = options.run.removeprefix("s3://").strip("/").partition("/")
     if not options.run.startswith("s3://") or not bucket or not prefix:
         raise ExportError(f"{options.run} is not the URI of a run; use s3://BUCKET/PATH/NAMESPACE/JOB")
-    return RunStore(_store(options, bucket), prefix, world_size=world_size, contract=contract)
+    return CheckpointRepository(
+        _open_store(options, bucket), prefix, world_size=world_size, compatibility_key=compatibility_key
+    )
 
 
-def config_of_weights(options: argparse.Namespace, pretrained: str | None, scratch: Path) -> Path | None:
+def fetch_pretrained_config(options: argparse.Namespace, pretrained: str | None, scratch: Path) -> Path | None:
     """Return a local path for the pretrained model's config.json, downloading it into `scratch` if it is in S3."""
     if pretrained is None:
         return None
     if not pretrained.startswith("s3://"):
         return Path(pretrained)
-    bucket, _, folder = pretrained.removeprefix("s3://").strip("/").partition("/")
+    bucket, _, prefix = pretrained.removeprefix("s3://").strip("/").partition("/")
     file = scratch / "config.json"
-    file.write_bytes(_store(options, bucket).get(f"{folder}/config.json")[0])
+    file.write_bytes(_open_store(options, bucket).get(f"{prefix}/config.json")[0])
     return file
 
 
-def _store(options: argparse.Namespace, bucket: str) -> Store:
+def _open_store(options: argparse.Namespace, bucket: str) -> Store:
     return Store(
         StoreConfig(
             bucket=bucket,

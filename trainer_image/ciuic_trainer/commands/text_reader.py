@@ -11,8 +11,8 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 JSON_LINES = (".jsonl", ".ndjson", ".json")
 
 
-def documents(
-    files: Sequence[Path], lines: int, field: str, read: Callable[[int], object] = lambda size: None
+def read_documents(
+    files: Sequence[Path], lines: int, field: str, on_progress: Callable[[int], object] = lambda size: None
 ) -> Iterator[str]:
     """Yield one document per `lines` lines of plain text, or the string in `field` of each JSON Lines record.
 
@@ -22,9 +22,9 @@ def documents(
         try:
             with file.open(encoding="utf-8-sig") as opened:
                 is_json = file.suffix.lower() in JSON_LINES
-                found = _fields(opened, file, field) if is_json else _pieces(opened, lines)
-                for document in found:
-                    read(len(document))
+                texts = _read_json_lines(opened, file, field) if is_json else _read_plain_text(opened, lines)
+                for document in texts:
+                    on_progress(len(document))
                     yield document
         except OSError as error:
             raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
@@ -32,12 +32,12 @@ def documents(
             raise ConfigurationError(f"{file} is not UTF-8 text; convert it first") from error
 
 
-def _pieces(opened: TextIO, lines: int) -> Iterator[str]:
+def _read_plain_text(opened: TextIO, lines: int) -> Iterator[str]:
     while document := "".join(itertools.islice(opened, lines)):
         yield document
 
 
-def _fields(opened: TextIO, file: Path, field: str) -> Iterator[str]:
+def _read_json_lines(opened: TextIO, file: Path, field: str) -> Iterator[str]:
     for number, line in enumerate(opened, 1):
         if not line.strip():
             continue

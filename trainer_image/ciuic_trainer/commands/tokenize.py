@@ -21,7 +21,7 @@ from tqdm import tqdm
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.dataset import DTYPE, FORMAT, MANIFEST, TOKENIZER, Manifest, Shard, Split
 
-from .text_reader import documents
+from .text_reader import read_documents
 
 END_TOKEN = "<|endoftext|>"
 _ALPHABET = 256
@@ -42,17 +42,19 @@ class Options:
     shard_tokens: int = 16_000_000
 
 
-def tokenize(texts: Sequence[Path], folder: Path, options: Options) -> Manifest:
+def tokenize(texts: Sequence[Path], directory: Path, options: Options) -> Manifest:
     """Write token shards and then the manifest, which marks the dataset as complete. Raises ConfigurationError."""
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / MANIFEST).unlink(missing_ok=True)
-    tokenizer = _given(options) if options.tokenizer is not None else _made(texts, options)
-    tokenizer.save(str(folder / TOKENIZER))
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / MANIFEST).unlink(missing_ok=True)
+    tokenizer = _load_tokenizer(options) if options.tokenizer is not None else _train_tokenizer(texts, options)
+    tokenizer.save(str(directory / TOKENIZER))
     end_token = tokenizer.get_vocab()[options.end_token]
-    writers = {split: _Writer(folder, split, options.shard_tokens) for split in Split}
-    for number, tokens in enumerate(_encoded(tokenizer, options.end_token, _documents(texts, options, "encode"))):
-        writers[_split(number, options)].write([*tokens, end_token])
-    shards = [shard for split in Split for shard in writers[split].finished()]
+    writers = {split: _ShardWriter(directory, split, options.shard_tokens) for split in Split}
+    for number, tokens in enumerate(
+        _encode_documents(tokenizer, options.end_token, _read_with_progress(texts, options, "encode"))
+    ):
+        writers[_choose_split(number, options)].write([*tokens, end_token])
+    shards = [shard for split in Split for shard in writers[split].finish()]
     if empty := [split for split in Split if not any(shard.split is split for shard in shards)]:
         raise ConfigurationError(
             f"the {empty[0]} split is empty: there are fewer documents than --held-out-every = {options.held_out_every};"
@@ -63,25 +65,25 @@ def tokenize(texts: Sequence[Path], folder: Path, options: Options) -> Manifest:
         dtype=DTYPE,
         vocabulary_size=max(tokenizer.get_vocab().values()) + 1,
         end_token=end_token,
-        tokenizer_crc32=zlib.crc32((folder / TOKENIZER).read_bytes()),
+        tokenizer_crc32=zlib.crc32((directory / TOKENIZER).read_bytes()),
         shards=tuple(shards),
     )
-    (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
+    (directory / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
     return manifest
 
 
-def _split(number: int, options: Options) -> Split:
+def _choose_split(number: int, options: Options) -> Split:
     return Split.HELD_OUT if number % options.held_out_every == options.held_out_every - 1 else Split.TRAIN
 
 
-def _documents(texts: Sequence[Path], options: Options, what: str) -> Iterator[str]:
+def _read_with_progress(texts: Sequence[Path], options: Options, label: str) -> Iterator[str]:
     """Yield the documents and show a progress bar. It counts characters against file bytes, so it may end below 100%."""
     size_bytes = sum(text.stat().st_size for text in texts if text.is_file())
-    with tqdm(desc=f"{what:>9}", total=size_bytes, unit="B", unit_scale=True) as bar:
-        yield from documents(texts, options.document_lines, options.field, bar.update)
+    with tqdm(desc=f"{label:>9}", total=size_bytes, unit="B", unit_scale=True) as bar:
+        yield from read_documents(texts, options.document_lines, options.field, bar.update)
 
 
-def _made(texts: Sequence[Path], options: Options) -> Tokenizer:
+def _train_tokenizer(texts: Sequence[Path], options: Options) -> Tokenizer:
     """Train a byte-level BPE tokenizer on the training split."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -92,14 +94,14 @@ def _made(texts: Sequence[Path], options: Options) -> Tokenizer:
         initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
         show_progress=False,
     )
-    numbered = enumerate(_documents(texts, options, "tokenizer"))
+    numbered = enumerate(_read_with_progress(texts, options, "tokenizer"))
     tokenizer.train_from_iterator(
-        (text for number, text in numbered if _split(number, options) is Split.TRAIN), trainer=trainer
+        (text for number, text in numbered if _choose_split(number, options) is Split.TRAIN), trainer=trainer
     )
     return tokenizer
 
 
-def _given(options: Options) -> Tokenizer:
+def _load_tokenizer(options: Options) -> Tokenizer:
     try:
         tokenizer = Tokenizer.from_file(str(options.tokenizer))
     except Exception as error:  # The tokenizers library raises plain Exception.
@@ -114,7 +116,7 @@ def _given(options: Options) -> Tokenizer:
     return tokenizer
 
 
-def _encoded(tokenizer: Tokenizer, end_token: str, texts: Iterable[str]) -> Iterator[list[int]]:
+def _encode_documents(tokenizer: Tokenizer, end_token: str, texts: Iterable[str]) -> Iterator[list[int]]:
     """Yield the token IDs of each document. No special tokens are added, and those in the text are encoded as plain text."""
     tokenizer.encode_special_tokens = True
     end = tokenizer.token_to_id(end_token)
@@ -137,11 +139,11 @@ def _encoded(tokenizer: Tokenizer, end_token: str, texts: Iterable[str]) -> Iter
     yield from encoded()
 
 
-class _Writer:
+class _ShardWriter:
     """Writes shards of at least `shard_tokens` tokens, split at document boundaries. The last shard may be shorter."""
 
-    def __init__(self, folder: Path, split: Split, shard_tokens: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, split: Split, shard_tokens: int) -> None:
+        self._directory = directory
         self._split = split
         self._shard_tokens = shard_tokens
         self._tokens: list[int] = []
@@ -152,7 +154,7 @@ class _Writer:
         if len(self._tokens) >= self._shard_tokens:
             self._flush()
 
-    def finished(self) -> list[Shard]:
+    def finish(self) -> list[Shard]:
         if self._tokens:
             self._flush()
         return self._shards
@@ -160,7 +162,7 @@ class _Writer:
     def _flush(self) -> None:
         data = np.array(self._tokens, dtype=DTYPE).tobytes()
         name = f"{self._split}-{len(self._shards):05d}.bin"
-        (self._folder / name).write_bytes(data)
+        (self._directory / name).write_bytes(data)
         self._shards.append(Shard(file=name, split=self._split, tokens=len(self._tokens), crc32=zlib.crc32(data)))
         self._tokens = []
 
@@ -194,9 +196,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for name in ("document_lines", "held_out_every", "shard_tokens"):
         if getattr(options, name) < 1:
             parser.error(f"--{name.replace('_', '-')} is {getattr(options, name)} but must be at least 1")
-    chosen = {name: value for name, value in vars(options).items() if name not in ("texts", "directory")}
+    settings = {name: value for name, value in vars(options).items() if name not in ("texts", "directory")}
     try:
-        manifest = tokenize(options.texts, options.directory, Options(**chosen))
+        manifest = tokenize(options.texts, options.directory, Options(**settings))
     except ConfigurationError as error:
         sys.exit(f"error: {error}")
     for split in Split:

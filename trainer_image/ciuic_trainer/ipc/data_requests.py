@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 import msgspec
 
-_ASKED, _PROBLEMS = "asked-", "problems"
+_REQUEST_PREFIX, _PROBLEMS = "asked-", "problems"
 
 
-class Piece(NamedTuple):
+class ObjectRange(NamedTuple):
     file: str
     """The object key, relative to the URL of the requested file."""
     start: int
@@ -34,54 +34,54 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int | None = None
     crc32: int | None = None
     """The expected checksum. Small files of unknown size and checksum are downloaded again for each attempt."""
-    pieces: tuple[Piece, ...] = ()
+    pieces: tuple[ObjectRange, ...] = ()
     """If set, the file is the concatenation of these byte ranges of objects under `url`."""
     optional: bool = False
     """If true, a missing object results in an empty file instead of an error."""
 
 
-class Problem(msgspec.Struct, frozen=True):
+class DownloadProblem(msgspec.Struct, frozen=True):
     message: str
-    lasting: bool
+    permanent: bool
     """True if retrying the download cannot succeed until the user fixes the cause."""
 
 
 _encoder = msgspec.json.Encoder()
 _files = msgspec.json.Decoder(tuple[DataFile, ...])
-_problems = msgspec.json.Decoder(dict[str, Problem])
+_problems = msgspec.json.Decoder(dict[str, DownloadProblem])
 
 
-def ask(folder: Path, asker: str, files: Iterable[DataFile]) -> None:
+def request_files(directory: Path, requester: str, files: Iterable[DataFile]) -> None:
     """Request files from the agent, replacing this requester's previous list."""
-    _write(folder / f"{_ASKED}{asker}", _encoder.encode(tuple(files)))
+    _write_atomically(directory / f"{_REQUEST_PREFIX}{requester}", _encoder.encode(tuple(files)))
 
 
-def asked(folder: Path) -> tuple[DataFile, ...]:
+def read_requests(directory: Path) -> tuple[DataFile, ...]:
     """Return all requested files without duplicates, interleaved so that each requester's most urgent file comes first."""
-    each = [_files.decode(path.read_bytes()) for path in sorted(folder.glob(f"{_ASKED}*"))]
-    files = itertools.chain.from_iterable(itertools.zip_longest(*each))
+    requests = [_files.decode(path.read_bytes()) for path in sorted(directory.glob(f"{_REQUEST_PREFIX}*"))]
+    files = itertools.chain.from_iterable(itertools.zip_longest(*requests))
     return tuple(dict.fromkeys(file for file in files if file is not None))
 
 
-def brought(folder: Path) -> list[Path]:
+def list_downloaded(directory: Path) -> list[Path]:
     """List the downloaded files, including those that are no longer requested."""
-    return [path for path in folder.iterdir() if not path.name.startswith((".", _ASKED, _PROBLEMS))]
+    return [path for path in directory.iterdir() if not path.name.startswith((".", _REQUEST_PREFIX, _PROBLEMS))]
 
 
-def tell(folder: Path, problems: Mapping[str, Problem]) -> None:
+def write_problems(directory: Path, problems: Mapping[str, DownloadProblem]) -> None:
     """Publish the current download errors to the ranks, keyed by file name."""
-    _write(folder / _PROBLEMS, _encoder.encode(problems))
+    _write_atomically(directory / _PROBLEMS, _encoder.encode(problems))
 
 
-def problem(folder: Path, name: str) -> Problem | None:
+def read_problem(directory: Path, name: str) -> DownloadProblem | None:
     try:
-        return _problems.decode((folder / _PROBLEMS).read_bytes()).get(name)
+        return _problems.decode((directory / _PROBLEMS).read_bytes()).get(name)
     except FileNotFoundError:
         return None
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_atomically(path: Path, data: bytes) -> None:
     """Replace a file atomically, so that readers never see partial content."""
-    draft = path.with_name(f".{path.name}")
-    draft.write_bytes(data)
-    draft.rename(path)
+    temporary = path.with_name(f".{path.name}")
+    temporary.write_bytes(data)
+    temporary.rename(path)

@@ -23,8 +23,8 @@ from ciuic_trainer.system import cgroup_memory
 
 ENV = "CIUIC_CHAOS_FILE"
 SIGNAL = int(signal.SIGRTMAX) - 5
-ARMED_SECONDS = 5.0
-STOP_AGAIN_AND_AGAIN = """
+HANDLER_TIMEOUT_SECONDS = 5.0
+THROTTLE_SCRIPT = """
 import contextlib, os, signal, sys, time
 rank = int(sys.argv[1])
 with contextlib.suppress(ProcessLookupError):
@@ -35,14 +35,14 @@ with contextlib.suppress(ProcessLookupError):
         time.sleep(0.001)
 """
 """This script slows a rank down by stopping it for 4 of every 5 ms. As a separate process, it also delays native code."""
-FROM_OUTSIDE = {
+SIGNAL_FAULTS = {
     Chaos.KILL: signal.SIGKILL,
     Chaos.SEGFAULT: signal.SIGSEGV,
     Chaos.STOP: signal.SIGSTOP,
 }
 
 
-def file_of(attempt: Path, rank: int) -> Path:
+def get_pid_file(attempt: Path, rank: int) -> Path:
     """Return the path of a rank's PID file in the agent's directory for an attempt."""
     return attempt / f"chaos-{rank:05d}"
 
@@ -51,57 +51,57 @@ class ChaosError(RuntimeError):
     """The exception that an injected fault raises inside a rank."""
 
 
-class NotArmedError(RuntimeError):
+class InjectionError(RuntimeError):
     """The fault cannot be injected, for example because the rank is not running in this pod."""
 
 
-def announce(environ: Mapping[str, str], pid: int | None) -> None:
+def write_pid_file(environ: Mapping[str, str], pid: int | None) -> None:
     """Write a rank's PID file if its environment enables fault injection."""
     if ENV in environ and pid is not None:
         Path(environ[ENV]).write_text(str(pid))
 
 
-def arm(environ: Mapping[str, str]) -> None:
+def install_handler(environ: Mapping[str, str]) -> None:
     """Install the signal handler that runs injected faults, if fault injection is enabled for this process."""
     if ENV not in environ:
         return
     file = Path(environ[ENV])
-    signal.signal(SIGNAL, lambda _signal, _frame: INFLICT[Chaos(_wanted(file).read_text())]())
-    _armed(file).touch()
+    signal.signal(SIGNAL, lambda _signal, _frame: FAULT_HANDLERS[Chaos(_request_path(file).read_text())]())
+    _marker_path(file).touch()
 
 
-def inflict(file: Path, what: Chaos) -> int:
+def inject_fault(file: Path, fault: Chaos) -> int:
     """Inject a fault into the rank that a PID file identifies, and return the PID. Raises NotArmedError on failure."""
-    if what is Chaos.MEMORY and cgroup_memory.look().limit_bytes is None:
-        raise NotArmedError("its whole node would run out of memory; set limits.memory of the trainer container")
+    if fault is Chaos.MEMORY and cgroup_memory.read_memory_stats().limit_bytes is None:
+        raise InjectionError("its whole node would run out of memory; set limits.memory of the trainer container")
     try:
         pid = int(file.read_text())
-        if what in FROM_OUTSIDE:
-            os.kill(pid, FROM_OUTSIDE[what])
+        if fault in SIGNAL_FAULTS:
+            os.kill(pid, SIGNAL_FAULTS[fault])
         else:
-            _wait_for_armed(file, what)
-            _wanted(file).write_text(what)
+            _wait_for_handler(file, fault)
+            _request_path(file).write_text(fault)
             os.kill(pid, SIGNAL)
     except (FileNotFoundError, ProcessLookupError) as error:
-        raise NotArmedError("it is not running in this pod") from error
+        raise InjectionError("it is not running in this pod") from error
     return pid
 
 
-def _wait_for_armed(file: Path, what: Chaos) -> None:
+def _wait_for_handler(file: Path, fault: Chaos) -> None:
     """Wait until the rank has installed its fault handler. The job can be reported as Running slightly before that."""
-    deadline = time.monotonic() + ARMED_SECONDS
-    while not _armed(file).exists():
+    deadline = time.monotonic() + HANDLER_TIMEOUT_SECONDS
+    while not _marker_path(file).exists():
         if time.monotonic() > deadline:
-            outside = ", ".join(FROM_OUTSIDE)
-            raise NotArmedError(f"{what} needs a rank that the agent forks; only {outside} work with any rank")
+            signal_faults = ", ".join(SIGNAL_FAULTS)
+            raise InjectionError(f"{fault} needs a rank that the agent forks; only {signal_faults} work with any rank")
         time.sleep(0.05)
 
 
-def _armed(file: Path) -> Path:
+def _marker_path(file: Path) -> Path:
     return file.with_name(f"{file.name}.armed")
 
 
-def _wanted(file: Path) -> Path:
+def _request_path(file: Path) -> Path:
     return file.with_name(f"{file.name}.wanted")
 
 
@@ -114,72 +114,76 @@ def _loop() -> None:
         pass
 
 
-def _take_twice() -> None:
+def _deadlock() -> None:
     lock = threading.Lock()
     with lock, lock:
         pass
 
 
-def _wait_with_the_interpreters_lock() -> None:
+def _deadlock_with_gil() -> None:
     """Deadlock on a native mutex while holding the GIL. Unlike a sleep, this cannot be interrupted by a signal."""
     library, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
     library.pthread_mutex_lock(mutex)
     library.pthread_mutex_lock(mutex)
 
 
-def _join_a_collective() -> None:
+def _call_unmatched_collective() -> None:
     torch: Any = sys.modules.get("torch")
     if torch is None or not torch.distributed.is_initialized():
         raise ChaosError("cannot inject a mismatched collective: this rank is in no process group")
     torch.distributed.barrier()
 
 
-def _read_what_nobody_writes() -> None:
+def _block_on_read() -> None:
     reads, _writes = os.pipe()
     os.read(reads, 1)
 
 
-def _work_a_fifth_of_the_time() -> None:
-    subprocess.Popen([sys.executable, "-SEc", STOP_AGAIN_AND_AGAIN, str(os.getpid())])
+def _throttle() -> None:
+    subprocess.Popen([sys.executable, "-SEc", THROTTLE_SCRIPT, str(os.getpid())])
 
 
-def _take_all_memory() -> None:
-    taken = []
+def _exhaust_memory() -> None:
+    allocations = []
     while True:
-        taken.append(b"\1" * 2**24)
+        allocations.append(b"\1" * 2**24)
 
 
 def _fill_shared_memory() -> None:
     """Fill /dev/shm with an unnamed file that stays open until the process exits."""
-    kept, size_bytes = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
+    descriptor, size_bytes = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
     for piece_bytes in (2**24, 2**12):
         with suppress(OSError):
             while True:
-                os.posix_fallocate(kept, size_bytes, piece_bytes)
+                os.posix_fallocate(descriptor, size_bytes, piece_bytes)
                 size_bytes += piece_bytes
 
 
-def _lose_moments() -> None:
+def _corrupt_moments() -> None:
     """Fill an optimizer moment with NaN, so that the next optimizer step corrupts the weights."""
     torch: Any = sys.modules.get("torch")
-    optimizers = [one for one in gc.get_objects() if torch is not None and issubclass(type(one), torch.optim.Optimizer)]
-    states = [value for one in optimizers for state in one.state.values() for value in state.values()]
+    optimizers = [
+        candidate
+        for candidate in gc.get_objects()
+        if torch is not None and issubclass(type(candidate), torch.optim.Optimizer)
+    ]
+    states = [value for candidate in optimizers for state in candidate.state.values() for value in state.values()]
     moments = [value for value in states if torch.is_tensor(value) and value.is_floating_point() and value.dim() > 0]
     if not moments:
         raise ChaosError("cannot inject NaN: this rank has no optimizer that has taken a step")
     moments[0].fill_(float("nan"))
 
 
-INFLICT: Mapping[Chaos, Callable[[], object]] = {
+FAULT_HANDLERS: Mapping[Chaos, Callable[[], object]] = {
     Chaos.EXIT: lambda: os._exit(1),
     Chaos.ERROR: _raise,
     Chaos.LOOP: _loop,
-    Chaos.LOCK: _take_twice,
-    Chaos.GIL: _wait_with_the_interpreters_lock,
-    Chaos.COLLECTIVE: _join_a_collective,
-    Chaos.INPUT: _read_what_nobody_writes,
-    Chaos.SLOW: _work_a_fifth_of_the_time,
-    Chaos.MEMORY: _take_all_memory,
+    Chaos.LOCK: _deadlock,
+    Chaos.GIL: _deadlock_with_gil,
+    Chaos.COLLECTIVE: _call_unmatched_collective,
+    Chaos.INPUT: _block_on_read,
+    Chaos.SLOW: _throttle,
+    Chaos.MEMORY: _exhaust_memory,
     Chaos.DISK: _fill_shared_memory,
-    Chaos.NAN: _lose_moments,
+    Chaos.NAN: _corrupt_moments,
 }

@@ -17,9 +17,9 @@ import msgspec
 from ciuic_api.wire.messages import Collective
 
 ENV = "CIUIC_COLLECTIVES_FILE"
-NEWEST = 2
+RECENT_CALLS_PER_GROUP = 2
 """This many of each process group's newest collectives are reported, whether or not they have completed."""
-MOST_TOLD = 1024
+MAX_REPORTED_CALLS = 1024
 """Limits the collectives in a pod's report. With several kinds of parallelism, each rank can be in about 20 process groups."""
 
 
@@ -40,27 +40,27 @@ class _Record(msgspec.Struct, frozen=True):
 # --- Rank side ---
 
 
-def answer(environ: Mapping[str, str]) -> None:
+def start_dump_server(environ: Mapping[str, str]) -> None:
     """Start the thread that dumps the flight recorder on request, if the environment names a dump file. This is idempotent."""
     if ENV not in environ:
         return
     try:
-        os.mkfifo(_pipe(Path(environ[ENV])))
+        os.mkfifo(_pipe_path(Path(environ[ENV])))
     except FileExistsError:  # This process, or another one of the same rank, is already serving dumps.
         return
-    threading.Thread(target=_answer_forever, args=(Path(environ[ENV]),), name="collectives", daemon=True).start()
+    threading.Thread(target=_serve_dumps, args=(Path(environ[ENV]),), name="collectives", daemon=True).start()
 
 
-def _answer_forever(file: Path) -> None:
+def _serve_dumps(file: Path) -> None:
     while True:
-        with _pipe(file).open("rb"):  # Blocks until the agent requests a dump.
+        with _pipe_path(file).open("rb"):  # Blocks until the agent requests a dump.
             pass
         unfinished = file.with_suffix(".unfinished")
-        unfinished.write_bytes(b"\n".join(_dumps()))
+        unfinished.write_bytes(b"\n".join(_collect_dumps()))
         unfinished.rename(file)
 
 
-def _dumps() -> list[bytes]:
+def _collect_dumps() -> list[bytes]:
     """Return one JSON flight recorder dump for each backend in use. Since torch 2.15, the NCCL backend is named nccl2."""
     torch: Any = sys.modules.get("torch._C._distributed_c10d")
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
@@ -80,24 +80,24 @@ def _dumps() -> list[bytes]:
 # --- Agent side ---
 
 
-def ask(file: Path) -> None:
+def request_dump(file: Path) -> None:
     """Ask a rank to dump its flight recorder to `file`, without waiting for the result."""
     file.unlink(missing_ok=True)
     with suppress(OSError):  # The rank is not listening.
-        os.close(os.open(_pipe(file), os.O_WRONLY | os.O_NONBLOCK))
+        os.close(os.open(_pipe_path(file), os.O_WRONLY | os.O_NONBLOCK))
 
 
-def answered(file: Path) -> tuple[Collective, ...]:
+def read_dump(file: Path) -> tuple[Collective, ...]:
     """Return the collectives in a rank's flight recorder dump, oldest first, or nothing if there is no dump."""
     try:
         dumps = file.read_bytes().splitlines()
         entries = [entry for dump in dumps for entry in msgspec.json.decode(dump, type=_Record).entries]
     except (OSError, msgspec.DecodeError):
         return ()
-    return tuple(_collective(entry) for entry in entries if not entry.is_p2p)
+    return tuple(_to_collective(entry) for entry in entries if not entry.is_p2p)
 
 
-def _collective(entry: _Entry) -> Collective:
+def _to_collective(entry: _Entry) -> Collective:
     backend, _, operation = entry.profiling_name.rpartition(":")
     return Collective(
         group=f"{backend}:{entry.process_group[0]}",
@@ -107,17 +107,17 @@ def _collective(entry: _Entry) -> Collective:
     )
 
 
-def telling(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
+def select_for_report(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
     """Select each process group's first incomplete collective and its newest ones. The pod's `ranks` share the size limit."""
     groups: dict[str, list[Collective]] = {}
     for call in calls:
         groups.setdefault(call.group, []).append(call)
-    told: list[Collective] = []
+    selected: list[Collective] = []
     for group in groups.values():
-        waits = next((call for call in group if not call.completed), None)
-        told += [call for call in group if call is waits or call in group[-NEWEST:]]
-    return tuple(told[-MOST_TOLD // ranks :])
+        first_pending = next((call for call in group if not call.completed), None)
+        selected += [call for call in group if call is first_pending or call in group[-RECENT_CALLS_PER_GROUP:]]
+    return tuple(selected[-MAX_REPORTED_CALLS // ranks :])
 
 
-def _pipe(file: Path) -> Path:
+def _pipe_path(file: Path) -> Path:
     return file.with_suffix(".ask")

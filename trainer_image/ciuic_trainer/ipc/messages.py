@@ -24,7 +24,7 @@ class CheckpointWritten(msgspec.Struct, frozen=True, tag="checkpoint"):
     persist: bool
 
 
-class Record(msgspec.Struct, frozen=True, tag="record"):
+class RankWarning(msgspec.Struct, frozen=True, tag="record"):
     """A warning for the user, for example about a skipped step or a setting that could not be applied."""
 
     rank: int
@@ -32,7 +32,7 @@ class Record(msgspec.Struct, frozen=True, tag="record"):
     message: str
 
 
-class RollbackAsked(msgspec.Struct, frozen=True, tag="rollback"):
+class RollbackRequested(msgspec.Struct, frozen=True, tag="rollback"):
     """Requests a rollback just before all ranks exit. If every rank's request is lost, the next attempt repeats it."""
 
     rank: int
@@ -46,14 +46,14 @@ class RestoreFailed(msgspec.Struct, frozen=True, tag="restore-failed"):
     failure: RestoreFailure
 
 
-class Profiled(msgspec.Struct, frozen=True, tag="profiled"):
+class ProfileWritten(msgspec.Struct, frozen=True, tag="profiled"):
     """Notifies the agent that a profiler trace was written to the directory of the rank's progress file."""
 
     rank: int
     name: str
 
 
-RankMessage = CheckpointWritten | Record | RollbackAsked | RestoreFailed | Profiled
+RankMessage = CheckpointWritten | RankWarning | RollbackRequested | RestoreFailed | ProfileWritten
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(RankMessage).decode

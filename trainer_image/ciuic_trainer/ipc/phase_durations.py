@@ -7,31 +7,31 @@ import mmap
 import struct
 from collections.abc import Mapping
 
-KEPT = 512
+MAX_SAMPLES = 512
 _COUNT = struct.Struct("<Q")
 _SECONDS = struct.Struct("<f")
-_PHASE_BYTES = _COUNT.size + KEPT * _SECONDS.size
+_PHASE_BYTES = _COUNT.size + MAX_SAMPLES * _SECONDS.size
 
 
 def size_bytes(phases: int) -> int:
     return phases * _PHASE_BYTES
 
 
-def add(area: mmap.mmap, offset: int, phase: int, seconds: float) -> None:
+def add(mapping: mmap.mmap, offset: int, phase: int, seconds: float) -> None:
     """Append a phase duration. The count is incremented last, so that readers never see an unwritten sample."""
     start = offset + phase * _PHASE_BYTES
-    (count,) = _COUNT.unpack_from(area, start)
-    _SECONDS.pack_into(area, start + _COUNT.size + count % KEPT * _SECONDS.size, seconds)
-    _COUNT.pack_into(area, start, count + 1)
+    (count,) = _COUNT.unpack_from(mapping, start)
+    _SECONDS.pack_into(mapping, start + _COUNT.size + count % MAX_SAMPLES * _SECONDS.size, seconds)
+    _COUNT.pack_into(mapping, start, count + 1)
 
 
-def read(area: mmap.mmap, offset: int, phases: int) -> Mapping[int, tuple[int, tuple[float, ...]]]:
+def read(mapping: mmap.mmap, offset: int, phases: int) -> Mapping[int, tuple[int, tuple[float, ...]]]:
     """Return, for each phase index, the total sample count and the most recent durations in seconds, unordered."""
-    found = {}
+    durations = {}
     for phase in range(phases):
         start = offset + phase * _PHASE_BYTES
-        (count,) = _COUNT.unpack_from(area, start)
+        (count,) = _COUNT.unpack_from(mapping, start)
         if count:
-            kept = min(count, KEPT)
-            found[phase] = count, struct.unpack_from(f"<{kept}f", area, start + _COUNT.size)
-    return found
+            sample_count = min(count, MAX_SAMPLES)
+            durations[phase] = count, struct.unpack_from(f"<{sample_count}f", mapping, start + _COUNT.size)
+    return durations

@@ -27,8 +27,8 @@ _CRC = struct.Struct("<I")
 
 
 _PHASES = tuple(Phase)
-_STAYS_OFFSET_BYTES = 512
-FILE_BYTES = _STAYS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
+_DURATIONS_OFFSET_BYTES = 512
+FILE_BYTES = _DURATIONS_OFFSET_BYTES + phase_durations.size_bytes(len(_PHASES))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +40,7 @@ class Progress:
     micro_step: int = 0
     """Completed micro-steps within the current step."""
     pid: int = 0
-    moved_at_seconds: float = 0.0
+    updated_at_seconds: float = 0.0
     """The `time.monotonic()` value at the last progress. All processes in a pod share this clock."""
     metrics_step: int = 0
     """The step at which the loss and throughput were measured."""
@@ -49,7 +49,7 @@ class Progress:
     tokens_per_second: float | None = None
     skipped_steps: int = 0
     """The number of completed steps whose optimizer update was skipped by a numerical guard."""
-    work_seconds: float = 0.0
+    compute_seconds: float = 0.0
     """This rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
 
 
@@ -58,36 +58,36 @@ class ProgressWriter:
 
     def __init__(self, path: Path, attempt: int, *, phase: Phase = Phase.INIT) -> None:
         self._map = _map(path, writable=True)
-        self._sequence = max((s for s, _ in _slots(self._map)), default=0)
-        self._now = Progress(attempt=attempt, phase=phase, pid=os.getpid())
-        self._stays_since_seconds = time.monotonic()
-        self._longest_of_step_seconds = 0.0
-        self._write(self._now)
+        self._sequence = max((s for s, _ in _read_slots(self._map)), default=0)
+        self._current = Progress(attempt=attempt, phase=phase, pid=os.getpid())
+        self._interval_start_seconds = time.monotonic()
+        self._longest_interval_seconds = 0.0
+        self._write(self._current)
 
     @property
     def current(self) -> Progress:
-        return self._now
+        return self._current
 
     def enter(self, phase: Phase) -> None:
-        self._write(replace(self._now, phase=phase))
+        self._write(replace(self._current, phase=phase))
 
     @contextmanager
     def within(self, phase: Phase) -> Iterator[None]:
         """Enter `phase` for the duration of a block. The previous phase and its timer resume afterward."""
-        before, since_seconds = self._now.phase, self._stays_since_seconds
-        self._write(replace(self._now, phase=phase), counts=False)
-        paused_seconds = self._stays_since_seconds = self._now.moved_at_seconds
+        before, since_seconds = self._current.phase, self._interval_start_seconds
+        self._write(replace(self._current, phase=phase), record_duration=False)
+        paused_seconds = self._interval_start_seconds = self._current.updated_at_seconds
         try:
             yield
         finally:
             self.enter(before)
-            self._stays_since_seconds -= paused_seconds - since_seconds
+            self._interval_start_seconds -= paused_seconds - since_seconds
 
     def restored(self, step: int) -> None:
-        self._write(replace(self._now, step=step, micro_step=0))
+        self._write(replace(self._current, step=step, micro_step=0))
 
     def micro_step(self, completed: int) -> None:
-        self._write(replace(self._now, micro_step=completed))
+        self._write(replace(self._current, micro_step=completed))
 
     def step(
         self,
@@ -98,41 +98,41 @@ class ProgressWriter:
         skipped_steps: int = 0,
     ) -> None:
         """Record the number of completed optimizer steps and, if given, the loss and throughput."""
-        now = replace(self._now, step=completed, micro_step=0, skipped_steps=skipped_steps)
+        updated = replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
         if loss is not None or tokens_per_second is not None:
-            now = replace(now, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
-        self._write(now)
+            updated = replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
+        self._write(updated)
 
     def eval_loss(self, loss: float) -> None:
-        self._write(replace(self._now, eval_loss=loss))
+        self._write(replace(self._current, eval_loss=loss))
 
-    def work(self, seconds: float | None) -> None:
+    def set_compute_seconds(self, seconds: float | None) -> None:
         """Set the rank's compute time per micro-step. This is not progress, so it is only published with the next update."""
-        self._now = replace(self._now, work_seconds=seconds or 0.0)
+        self._current = replace(self._current, compute_seconds=seconds or 0.0)
 
-    def _count(self, before: Progress, now: Progress) -> None:
+    def _record_duration(self, before: Progress, updated: Progress) -> None:
         """Record a duration sample when a phase or training step ends.
 
         For a step, the sample is the longest interval between progress updates, because the optimizer update can take much
         longer than a micro-step.
         """
-        moved = before.phase is Phase.STEP and (before.step, before.micro_step) != (now.step, now.micro_step)
-        if not moved and now.phase is before.phase:
+        advanced = before.phase is Phase.STEP and (before.step, before.micro_step) != (updated.step, updated.micro_step)
+        if not advanced and updated.phase is before.phase:
             return
-        seconds = now.moved_at_seconds - self._stays_since_seconds
-        self._stays_since_seconds = now.moved_at_seconds
+        seconds = updated.updated_at_seconds - self._interval_start_seconds
+        self._interval_start_seconds = updated.updated_at_seconds
         if before.phase is Phase.STEP:
-            seconds = self._longest_of_step_seconds = max(seconds, self._longest_of_step_seconds)
-            if now.step == before.step:
+            seconds = self._longest_interval_seconds = max(seconds, self._longest_interval_seconds)
+            if updated.step == before.step:
                 return
-            self._longest_of_step_seconds = 0.0
-        phase_durations.add(self._map, _STAYS_OFFSET_BYTES, _PHASES.index(before.phase), seconds)
+            self._longest_interval_seconds = 0.0
+        phase_durations.add(self._map, _DURATIONS_OFFSET_BYTES, _PHASES.index(before.phase), seconds)
 
-    def _write(self, progress: Progress, *, counts: bool = True) -> None:
-        before = self._now
-        self._now = progress = replace(progress, moved_at_seconds=time.monotonic())
-        if counts:
-            self._count(before, progress)
+    def _write(self, progress: Progress, *, record_duration: bool = True) -> None:
+        before = self._current
+        self._current = progress = replace(progress, updated_at_seconds=time.monotonic())
+        if record_duration:
+            self._record_duration(before, progress)
         self._sequence += 1
         body = _BODY.pack(
             self._sequence,
@@ -141,13 +141,13 @@ class ProgressWriter:
             progress.micro_step,
             progress.pid,
             _PHASES.index(progress.phase),
-            progress.moved_at_seconds,
+            progress.updated_at_seconds,
             _pack_optional(progress.loss),
             _pack_optional(progress.eval_loss),
             _pack_optional(progress.tokens_per_second),
             progress.metrics_step,
             progress.skipped_steps,
-            progress.work_seconds,
+            progress.compute_seconds,
         )
         offset = _SLOT_OFFSETS_BYTES[self._sequence % 2]
         self._map[offset : offset + _BODY.size + _CRC.size] = body + _CRC.pack(zlib.crc32(body))
@@ -162,17 +162,17 @@ class ProgressReader:
     def read(self) -> Progress | None:
         """Return the newest valid progress record, or None if the rank has not written one."""
         for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
-            slots = _slots(self._map)
+            slots = _read_slots(self._map)
             if slots:
                 return max(slots, key=lambda slot: slot[0])[1]
             if not any(self._map[: _SLOT_OFFSETS_BYTES[1] + _BODY.size]):
                 return None
         return None
 
-    def stays_seconds(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
+    def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
         """Return, for each phase, the total sample count and the most recent durations in seconds, unordered."""
-        found = phase_durations.read(self._map, _STAYS_OFFSET_BYTES, len(_PHASES))
-        return {_PHASES[phase]: counted for phase, counted in found.items()}
+        durations = phase_durations.read(self._map, _DURATIONS_OFFSET_BYTES, len(_PHASES))
+        return {_PHASES[phase]: samples for phase, samples in durations.items()}
 
     def close(self) -> None:
         self._map.close()
@@ -180,9 +180,9 @@ class ProgressReader:
 
 def create(path: Path) -> None:
     """Atomically create an empty progress file. It must exist before the rank starts."""
-    draft = path.with_name(f".{path.name}")
-    draft.write_bytes(bytes(FILE_BYTES))
-    draft.rename(path)
+    temporary = path.with_name(f".{path.name}")
+    temporary.write_bytes(bytes(FILE_BYTES))
+    temporary.rename(path)
 
 
 def _map(path: Path, *, writable: bool) -> mmap.mmap:
@@ -190,32 +190,32 @@ def _map(path: Path, *, writable: bool) -> mmap.mmap:
         return mmap.mmap(file.fileno(), FILE_BYTES, access=mmap.ACCESS_WRITE if writable else mmap.ACCESS_READ)
 
 
-def _slots(area: mmap.mmap) -> list[tuple[int, Progress]]:
+def _read_slots(mapping: mmap.mmap) -> list[tuple[int, Progress]]:
     """Return the sequence number and progress record of each slot that has a valid checksum."""
-    found = []
+    records = []
     for offset in _SLOT_OFFSETS_BYTES:
-        raw = area[offset : offset + _BODY.size + _CRC.size]
+        raw = mapping[offset : offset + _BODY.size + _CRC.size]
         body = raw[: _BODY.size]
         if not any(body) or _CRC.unpack(raw[_BODY.size :])[0] != zlib.crc32(body):
             continue
-        sequence, attempt, step, micro_step, pid, phase, moved_at, *numbers = _BODY.unpack(body)
-        loss, eval_loss, rate, metrics_step, skipped_steps, work = numbers
+        sequence, attempt, step, micro_step, pid, phase, updated_at, *numbers = _BODY.unpack(body)
+        loss, eval_loss, rate, metrics_step, skipped_steps, compute_seconds = numbers
         progress = Progress(
             attempt=attempt,
             phase=_PHASES[phase],
             step=step,
             micro_step=micro_step,
             pid=pid,
-            moved_at_seconds=moved_at,
+            updated_at_seconds=updated_at,
             metrics_step=metrics_step,
             loss=_unpack_optional(loss),
             eval_loss=_unpack_optional(eval_loss),
             tokens_per_second=_unpack_optional(rate),
             skipped_steps=skipped_steps,
-            work_seconds=work,
+            compute_seconds=compute_seconds,
         )
-        found.append((sequence, progress))
-    return found
+        records.append((sequence, progress))
+    return records
 
 
 def _pack_optional(value: float | None) -> float:

@@ -18,16 +18,16 @@ MEMORY_TIER_DIR = "CIUIC_MEMORY_TIER_DIR"
 MEMORY_TIER_BYTES = "CIUIC_MEMORY_TIER_BYTES"
 TRAINING_FILE = "CIUIC_TRAINING_FILE"
 RESTORE = "CIUIC_RESTORE"
-SKIPS = "CIUIC_SKIPPED_SAMPLES"
+SKIPPED_SAMPLES = "CIUIC_SKIPPED_SAMPLES"
 CHECKPOINT_EVERY_STEPS = "CIUIC_CHECKPOINT_EVERY_STEPS"
 MEMORY_EVERY_STEPS = "CIUIC_MEMORY_EVERY_STEPS"
 ACCELERATOR = "CIUIC_ACCELERATOR"
-CONTRACT = "CIUIC_COMPATIBILITY_KEY"
+COMPATIBILITY_KEY = "CIUIC_COMPATIBILITY_KEY"
 JOB = "CIUIC_JOB"
 GRACE_SECONDS = "CIUIC_GRACE_SECONDS"
-DATA_FOLDER = "CIUIC_DATA_DIR"
-LOG_FOLDER = "CIUIC_LOG_DIR"
-LISTENER = "CIUIC_RENDEZVOUS_FD"
+DATA_DIR = "CIUIC_DATA_DIR"
+LOG_DIR = "CIUIC_LOG_DIR"
+RENDEZVOUS_FD = "CIUIC_RENDEZVOUS_FD"
 """This variable holds the file descriptor of the rendezvous socket. It is set when the rank process starts."""
 
 
@@ -64,17 +64,17 @@ class RankEnv:
     """The number of steps between snapshots that stay in memory. With 0, snapshots are only taken for upload."""
     accelerator: str = "cpu"
     """Identifies the accelerator type, which determines the torch device and the communication backend."""
-    contract: str = ""
+    compatibility_key: str = ""
     job: str = ""
     """The job's identity in the form `<namespace>/<name>`."""
     grace_seconds: int = 30
     """After SIGTERM, the rank has this long to write a final checkpoint and exit with STOPPED_EXIT_CODE."""
-    data_folder: Path | None = None
+    data_dir: Path | None = None
     """The directory in which the rank requests and receives token data from S3, or None when running without an agent."""
 
-    listener: int | None = None
+    rendezvous_fd: int | None = None
     """Rank 0 inherits this listening rendezvous socket, so that other ranks can connect before it is ready."""
-    log_folder: Path = Path("logs")
+    log_dir: Path = Path("logs")
     """The output directory of `training.trackers`. The agent uploads its contents to S3."""
 
     def to_environ(self) -> dict[str, str]:
@@ -103,19 +103,19 @@ class RankEnv:
             CHECKPOINT_EVERY_STEPS: str(self.checkpoint_every_steps),
             MEMORY_EVERY_STEPS: str(self.memory_every_steps),
             ACCELERATOR: self.accelerator,
-            CONTRACT: self.contract,
+            COMPATIBILITY_KEY: self.compatibility_key,
             JOB: self.job,
             GRACE_SECONDS: str(self.grace_seconds),
-            LOG_FOLDER: str(self.log_folder),
+            LOG_DIR: str(self.log_dir),
         }
         if self.training_file is not None:
             env[TRAINING_FILE] = str(self.training_file)
-        if self.data_folder is not None:
-            env[DATA_FOLDER] = str(self.data_folder)
+        if self.data_dir is not None:
+            env[DATA_DIR] = str(self.data_dir)
         if self.restore is not None:
             env[RESTORE] = str(self.restore)
         if self.skips:
-            env[SKIPS] = msgspec.json.encode(self.skips).decode()
+            env[SKIPPED_SAMPLES] = msgspec.json.encode(self.skips).decode()
         return env
 
     @classmethod
@@ -147,16 +147,16 @@ class RankEnv:
             memory_tier_bytes=number(MEMORY_TIER_BYTES),
             training_file=Path(environ[TRAINING_FILE]) if TRAINING_FILE in environ else None,
             restore=_read_restore(environ),
-            skips=parse_skips(environ.get(SKIPS, "[]")),
+            skips=parse_skips(environ.get(SKIPPED_SAMPLES, "[]")),
             checkpoint_every_steps=number(CHECKPOINT_EVERY_STEPS),
             memory_every_steps=number(MEMORY_EVERY_STEPS),
             accelerator=text(ACCELERATOR),
-            contract=text(CONTRACT),
+            compatibility_key=text(COMPATIBILITY_KEY),
             job=text(JOB),
             grace_seconds=number(GRACE_SECONDS),
-            log_folder=Path(text(LOG_FOLDER)),
-            data_folder=Path(environ[DATA_FOLDER]) if DATA_FOLDER in environ else None,
-            listener=number(LISTENER) if LISTENER in environ else None,
+            log_dir=Path(text(LOG_DIR)),
+            data_dir=Path(environ[DATA_DIR]) if DATA_DIR in environ else None,
+            rendezvous_fd=number(RENDEZVOUS_FD) if RENDEZVOUS_FD in environ else None,
         )
 
 
@@ -173,4 +173,4 @@ def parse_skips(text: str) -> tuple[Skip, ...]:
     try:
         return msgspec.json.decode(text, type=tuple[Skip, ...])
     except msgspec.DecodeError as error:
-        raise RankEnvError(f"{SKIPS}={text!r} is not a valid list of samples to skip: {error}") from None
+        raise RankEnvError(f"{SKIPPED_SAMPLES}={text!r} is not a valid list of samples to skip: {error}") from None

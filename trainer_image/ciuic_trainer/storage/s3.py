@@ -27,7 +27,7 @@ from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
 from ciuic_trainer.system.redaction import redact
 
 from . import credentials
-from .memory_reader import Abandoned
+from .memory_reader import TransferCanceledError
 
 Result = TypeVar("Result")
 CONNECT_SECONDS, READ_SECONDS = 3, 10
@@ -35,16 +35,16 @@ SEND_SECONDS = 20
 """Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
 CONNECT_ATTEMPTS = 2
 """A part upload fails after this many attempts if the connection times out."""
-JOIN_SECONDS = 300
+COMPLETE_UPLOAD_SECONDS = 300
 """The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
 PART_BYTES = 8 * 1024**2
-PARTS_AT_ONCE = 10
+MAX_CONCURRENT_PARTS = 10
 """Limits the concurrent parts, and so the memory, of each transfer. With 4, uploads reached only 71% of the speed with 10."""
 PART_ATTEMPTS = 7
 """Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
-PART_PAUSE_SECONDS = (0.5, 4.0)
+PART_BACKOFF_SECONDS = (0.5, 4.0)
 """The initial and maximum delay of the exponential backoff between attempts to transfer a part."""
-DENIED = frozenset(
+AUTHENTICATION_CODES = frozenset(
     {
         "InvalidAccessKeyId",
         "SignatureDoesNotMatch",
@@ -53,10 +53,12 @@ DENIED = frozenset(
         "XAdminUserNotFound",  # versitygw returns this with status 404
     }
 )
-FULL = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
-SAID_CHARACTERS = 300
-ELSEWHERE = frozenset({"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"})
-CREDENTIALS = (
+QUOTA_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
+MAX_ERROR_CHARACTERS = 300
+WRONG_REGION_CODES = frozenset(
+    {"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"}
+)
+CREDENTIALS_ADVICE = (
     "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName; pods reload them"
     " within two minutes"
 )
@@ -66,28 +68,28 @@ class StoreError(Exception):
     """The base class for errors from the object store."""
 
 
-class Unreachable(StoreError):
+class StoreUnreachableError(StoreError):
     """The object store did not respond or returned a server error. The request can be retried."""
 
 
-class Refused(StoreError):
+class StoreRejectedError(StoreError):
     """The request cannot succeed until the user fixes the credentials, the bucket or the object store's configuration."""
 
 
-class Denied(Refused):
+class StoreAuthenticationError(StoreRejectedError):
     """Authentication failed because of invalid credentials or clock skew. Both can be fixed while the job waits."""
 
 
-class Missing(StoreError):
+class ObjectNotFoundError(StoreError):
     """The requested object does not exist in the bucket."""
 
 
-class Exists(StoreError):
+class WriteConflictError(StoreError):
     """A conditional write failed because the object already exists or has changed."""
 
 
 @dataclass(frozen=True)
-class Listed:
+class ObjectInfo:
     key: str
     size_bytes: int
     etag: str
@@ -95,22 +97,22 @@ class Listed:
 
 
 @dataclass(frozen=True)
-class Unfinished:
+class IncompleteUpload:
     """A multipart upload that was neither completed nor aborted. Its parts are billed but do not appear in object listings."""
 
     key: str
     upload_id: str
-    begun: datetime
+    initiated: datetime
 
 
-def pause_seconds(attempts: int) -> float | None:
+def compute_backoff_seconds(attempts: int) -> float | None:
     """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
-    first, longest = PART_PAUSE_SECONDS
-    again = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
-    return again if attempts < PART_ATTEMPTS else None
+    first, longest = PART_BACKOFF_SECONDS
+    delay = random.uniform(0.5, 1.0) * min(longest, first * 2 ** (attempts - 1))
+    return delay if attempts < PART_ATTEMPTS else None
 
 
-def patiently(call: Callable[[], Result], wanted: Callable[[], bool] = lambda: True) -> Result:
+def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] = lambda: True) -> Result:
     """Run `call`, retrying with backoff while the object store is unreachable and the result is still needed.
 
     Without retries, one throttled request would fail an operation that consists of thousands of requests.
@@ -119,11 +121,11 @@ def patiently(call: Callable[[], Result], wanted: Callable[[], bool] = lambda: T
     while True:
         try:
             return call()
-        except Unreachable:
-            pause = pause_seconds(attempts)
-            if pause is None or not wanted():
+        except StoreUnreachableError:
+            delay = compute_backoff_seconds(attempts)
+            if delay is None or not is_needed():
                 raise
-        time.sleep(pause)
+        time.sleep(delay)
         attempts += 1
 
 
@@ -132,21 +134,21 @@ class Store:
         """Create a client for one bucket. `field` is the job field that names the bucket, for use in error messages."""
         self.bucket = config.bucket
         self._field = field
-        self._where = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
-        session = credentials.session()
+        self._location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
+        session = credentials.create_session()
         # botocore's retries are disabled, because only the caller knows how long retrying is useful.
-        self._client = self._connected(session, config, CONNECT_SECONDS)
-        self._uploader = self._connected(session, config, SEND_SECONDS)
-        self._uploader.meta.events.register("needs-retry.s3", self._part_pause_seconds)
-        self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _join_patiently)
-        self._uploader.meta.events.register("after-call.s3.UploadPart", self._part_answered)
-        self.parts_taken = 0
+        self._client = self._create_client(session, config, CONNECT_SECONDS)
+        self._uploader = self._create_client(session, config, SEND_SECONDS)
+        self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
+        self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
+        self._uploader.meta.events.register("after-call.s3.UploadPart", self._count_uploaded_part)
+        self.parts_uploaded = 0
         """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
         self._transfer = TransferConfig(
-            multipart_threshold=2 * PART_BYTES, multipart_chunksize=PART_BYTES, max_concurrency=PARTS_AT_ONCE
+            multipart_threshold=2 * PART_BYTES, multipart_chunksize=PART_BYTES, max_concurrency=MAX_CONCURRENT_PARTS
         )
 
-    def _connected(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
+    def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
         try:
             return session.client(
                 "s3",
@@ -163,14 +165,16 @@ class Store:
                 ),
             )
         except (BotoCoreError, ValueError) as error:
-            raise Refused(f"checkpoint.s3 cannot be used: {error}") from error
+            raise StoreRejectedError(f"checkpoint.s3 cannot be used: {error}") from error
 
     # --- Small objects ---
 
     def get(self, key: str) -> tuple[bytes, str]:
         """Return the content and ETag of an object. Raises Missing if it does not exist."""
-        answer = self._call("get_object", Key=key)
-        return self._read(answer, key), str(answer.get("ETag", ""))  # Files added outside the S3 API may have no ETag.
+        response = self._call("get_object", Key=key)
+        return self._read(response, key), str(
+            response.get("ETag", "")
+        )  # Files added outside the S3 API may have no ETag.
 
     def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
         """Write an object and return its ETag.
@@ -182,16 +186,16 @@ class Store:
             condition["IfNoneMatch"] = "*"
         elif etag is not None:
             condition["IfMatch"] = etag
-        answer = self._call("put_object", Key=key, Body=data, **condition)
-        return str(answer["ETag"])
+        response = self._call("put_object", Key=key, Body=data, **condition)
+        return str(response["ETag"])
 
-    def list(self, prefix: str) -> list[Listed]:
+    def list(self, prefix: str) -> list[ObjectInfo]:
         entries = self._call("list_objects_v2", Prefix=prefix).get("Contents", ())
         return [
-            Listed(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"]) for entry in entries
+            ObjectInfo(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"]) for entry in entries
         ]
 
-    def folders(self, prefix: str) -> tuple[str, ...]:
+    def list_directories(self, prefix: str) -> tuple[str, ...]:
         """Return the names of the directories directly below `prefix`, which must end with a slash."""
         entries = self._call("list_objects_v2", Prefix=prefix, Delimiter="/").get("CommonPrefixes", ())
         return tuple(entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in entries)
@@ -207,9 +211,9 @@ class Store:
         try:
             self._uploader.upload_fileobj(body, self.bucket, key, Config=self._transfer)
         except (ClientError, BotoCoreError, OSError) as error:
-            raise self._translated(error, key) from error
+            raise self._translate_error(error, key) from error
 
-    def _part_pause_seconds(
+    def _get_retry_delay(
         self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object
     ) -> float | None:
         """Handle botocore's `needs-retry` event: return the seconds to wait before retrying a part, or None to stop."""
@@ -222,59 +226,65 @@ class Store:
                 return None
         if not isinstance(error, (ClientError, BotoCoreError, OSError)):
             return None
-        return pause_seconds(attempts) if isinstance(self._translated(error, ""), Unreachable) else None
+        return (
+            compute_backoff_seconds(attempts)
+            if isinstance(self._translate_error(error, ""), StoreUnreachableError)
+            else None
+        )
 
-    def _part_answered(self, http_response: Any, **_: object) -> None:
-        self.parts_taken += http_response.status_code < 300
+    def _count_uploaded_part(self, http_response: Any, **_: object) -> None:
+        self.parts_uploaded += http_response.status_code < 300
 
-    def unfinished(self, prefix: str) -> tuple[Unfinished, ...]:
+    def list_incomplete_uploads(self, prefix: str) -> tuple[IncompleteUpload, ...]:
         """List incomplete multipart uploads. The result is empty if the store cannot list them or denies access."""
         try:
-            found = self._call("list_multipart_uploads", Prefix=prefix).get("Uploads", ())
+            uploads = self._call("list_multipart_uploads", Prefix=prefix).get("Uploads", ())
         except StoreError:
             return ()
-        return tuple(Unfinished(entry["Key"], entry["UploadId"], entry["Initiated"]) for entry in found)
+        return tuple(IncompleteUpload(entry["Key"], entry["UploadId"], entry["Initiated"]) for entry in uploads)
 
-    def abort(self, upload: Unfinished) -> None:
+    def abort(self, upload: IncompleteUpload) -> None:
         self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
 
-    def ranges(self, parts: Sequence[tuple[str, range]], wanted: Callable[[], bool]) -> Generator[bytes]:
+    def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
 
         Raises Abandoned when the data is no longer needed.
         """
-        left = iter(parts)
-        coming: deque[Future[bytes]] = deque()
-        pool = ThreadPoolExecutor(max_workers=PARTS_AT_ONCE, thread_name_prefix="download")
+        remaining = iter(parts)
+        pending: deque[Future[bytes]] = deque()
+        pool = ThreadPoolExecutor(max_workers=MAX_CONCURRENT_PARTS, thread_name_prefix="download")
         try:
             while True:
-                if not wanted():
-                    raise Abandoned
-                while len(coming) < PARTS_AT_ONCE and (part := next(left, None)) is not None:
-                    coming.append(pool.submit(self._range, *part, wanted))
-                if not coming:
+                if not is_needed():
+                    raise TransferCanceledError
+                while len(pending) < MAX_CONCURRENT_PARTS and (part := next(remaining, None)) is not None:
+                    pending.append(pool.submit(self._read_range, *part, is_needed))
+                if not pending:
                     return
-                yield coming.popleft().result()
+                yield pending.popleft().result()
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
-    def _range(self, key: str, part: range, wanted: Callable[[], bool]) -> bytes:
+    def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         def read() -> bytes:
-            answer = self._call("get_object", Key=key, Range=f"bytes={part.start}-{part.stop - 1}")
-            return self._read(answer, key)
+            response = self._call("get_object", Key=key, Range=f"bytes={part.start}-{part.stop - 1}")
+            return self._read(response, key)
 
         try:
-            return patiently(read, wanted)
+            return call_with_retries(read, is_needed)
         except _NoSuchRange:
             return b""
 
     # --- Errors ---
 
-    def _read(self, answer: Any, key: str) -> bytes:
+    def _read(self, response: Any, key: str) -> bytes:
         try:
-            return bytes(answer["Body"].read())
+            return bytes(response["Body"].read())
         except (BotoCoreError, HTTPError, OSError) as error:  # botocore does not wrap all urllib3 errors
-            raise Unreachable(f"the download of {key} from {self._where} was interrupted: {error}") from error
+            raise StoreUnreachableError(
+                f"the download of {key} from {self._location} was interrupted: {error}"
+            ) from error
 
     def _call(self, name: str, **arguments: Any) -> Any:
         """Call an S3 operation, merging all pages if it is a listing. Raises StoreError."""
@@ -283,57 +293,67 @@ class Store:
                 return self._client.get_paginator(name).paginate(Bucket=self.bucket, **arguments).build_full_result()
             return getattr(self._client, name)(Bucket=self.bucket, **arguments)
         except (ClientError, BotoCoreError, OSError) as error:
-            raise self._translated(error, str(arguments.get("Key", ""))) from error
+            raise self._translate_error(error, str(arguments.get("Key", ""))) from error
 
-    def _translated(self, error: Exception, key: str) -> StoreError:
+    def _translate_error(self, error: Exception, key: str) -> StoreError:
         if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
-            return Refused(
-                f"no credentials for {self._where}: set checkpoint.secretName to a Secret that has them or, outside a job,"
+            return StoreRejectedError(
+                f"no credentials for {self._location}: set checkpoint.secretName to a Secret that has them or, outside a job,"
                 " set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         if isinstance(error, ParamValidationError):
-            return Refused(f"{self._where} is not a valid checkpoint location: {error}")
+            return StoreRejectedError(f"{self._location} is not a valid checkpoint location: {error}")
         if isinstance(error, SSLError) and "certificate" in str(error).lower():
-            return Refused(f"the certificate of {self._where} is not trusted: {error}")
+            return StoreRejectedError(f"the certificate of {self._location} is not trusted: {error}")
         if not isinstance(error, ClientError):
-            return Unreachable(f"{self._where} is unreachable: {error}")
+            return StoreUnreachableError(f"{self._location} is unreachable: {error}")
         code = str(error.response.get("Error", {}).get("Code", ""))
-        said = redact(str(error.response.get("Error", {}).get("Message") or code))[:SAID_CHARACTERS]
+        detail = redact(str(error.response.get("Error", {}).get("Message") or code))[:MAX_ERROR_CHARACTERS]
         status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
         if code == "NoSuchBucket":
-            return Refused(f"{self._where} does not exist: create it, or recreate the job with another {self._field}")
+            return StoreRejectedError(
+                f"{self._location} does not exist: create it, or recreate the job with another {self._field}"
+            )
         if code == "NoSuchKey":  # A bare 404 can also come from a proxy whose backend is down.
-            return Missing(f"{key} is not in {self._where}")
+            return ObjectNotFoundError(f"{key} is not in {self._location}")
         if status == 416:
-            return _NoSuchRange(f"{key} in {self._where} is shorter than expected")
+            return _NoSuchRange(f"{key} in {self._location} is shorter than expected")
         if status in (409, 412):
-            return Exists(f"{key} in {self._where} was written by another client")
-        if code in ELSEWHERE or status == 301:
-            return Refused(f"{self._where} is in another region ({code or status}): set checkpoint.s3.region")
+            return WriteConflictError(f"{key} in {self._location} was written by another client")
+        if code in WRONG_REGION_CODES or status == 301:
+            return StoreRejectedError(
+                f"{self._location} is in another region ({code or status}): set checkpoint.s3.region"
+            )
         if code == "RequestTimeTooSkewed":
-            return Denied(
-                f"{self._where} rejected the request because this node's clock is wrong: synchronize the clock"
+            return StoreAuthenticationError(
+                f"{self._location} rejected the request because this node's clock is wrong: synchronize the clock"
             )
-        if code in FULL or status == 507:
-            return Refused(f"{self._where} is full ({code or status}): free up space or raise its quota")
+        if code in QUOTA_CODES or status == 507:
+            return StoreRejectedError(f"{self._location} is full ({code or status}): free up space or raise its quota")
         if code == "SecondLevelDomainForbidden":
-            return Refused(f"{self._where} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false")
-        if code == "InvalidObjectState":
-            return Refused(f"{key} in {self._where} is archived: restore it from the archive first")
-        if code == "AccessDenied":
-            return Refused(f"{self._where} denied access ({said}): check the bucket policy and the user's permissions")
-        if code in DENIED or status in (401, 403):
-            refusal = Denied if code in DENIED else Refused
-            return refusal(f"{self._where} rejected the credentials ({code or status}): {CREDENTIALS}")
-        if status == 501 or code == "NotImplemented":
-            return Refused(
-                f"{self._where} lacks a required feature, probably conditional writes ({said}): use another object store"
+            return StoreRejectedError(
+                f"{self._location} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false"
             )
-        return Unreachable(f"{self._where} returned {status} {code}" + (f": {said}" if said != code else ""))
+        if code == "InvalidObjectState":
+            return StoreRejectedError(f"{key} in {self._location} is archived: restore it from the archive first")
+        if code == "AccessDenied":
+            return StoreRejectedError(
+                f"{self._location} denied access ({detail}): check the bucket policy and the user's permissions"
+            )
+        if code in AUTHENTICATION_CODES or status in (401, 403):
+            error_type = StoreAuthenticationError if code in AUTHENTICATION_CODES else StoreRejectedError
+            return error_type(f"{self._location} rejected the credentials ({code or status}): {CREDENTIALS_ADVICE}")
+        if status == 501 or code == "NotImplemented":
+            return StoreRejectedError(
+                f"{self._location} lacks a required feature, probably conditional writes ({detail}): use another object store"
+            )
+        return StoreUnreachableError(
+            f"{self._location} returned {status} {code}" + (f": {detail}" if detail != code else "")
+        )
 
 
-def _join_patiently(context: dict[str, Any], **_: object) -> None:
-    context["read_timeout"] = JOIN_SECONDS
+def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:
+    context["read_timeout"] = COMPLETE_UPLOAD_SECONDS
 
 
 class _NoSuchRange(StoreError):

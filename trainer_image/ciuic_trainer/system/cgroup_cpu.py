@@ -4,12 +4,12 @@ import math
 import os
 from pathlib import Path
 
-from .cgroup_memory import ROOT, own_group
+from .cgroup_memory import ROOT, find_own_cgroup
 
 
-def cpus(root: Path = ROOT) -> int:
+def count_usable_cpus(root: Path = ROOT) -> int:
     """Return the number of usable CPUs: the smaller of the CPU affinity and the cgroup limit, rounded up."""
-    root, allowed = own_group(root), len(os.sched_getaffinity(0))
+    root, allowed = find_own_cgroup(root), len(os.sched_getaffinity(0))
     for limit in ("cpu.max", "cpu/cpu.cfs_quota_us cpu/cpu.cfs_period_us"):  # cgroup v2, then v1
         files = [root / name for name in limit.split()]
         if all(file.exists() for file in files):

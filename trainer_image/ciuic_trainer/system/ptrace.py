@@ -11,11 +11,11 @@ PR_SET_PTRACER = 0x59616D61
 ANY = ctypes.c_ulong(-1)
 
 
-def allow() -> None:
+def allow_tracing() -> None:
     """Allow tracing of this process and its forked children, such as data loader workers. Has no effect without Yama."""
-    _say()
-    os.register_at_fork(after_in_child=_say)
+    _set_ptracer()
+    os.register_at_fork(after_in_child=_set_ptracer)
 
 
-def _say() -> None:
+def _set_ptracer() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PTRACER, ANY, 0, 0, 0)

@@ -26,7 +26,7 @@ from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress, rank_env
-from ciuic_trainer.ipc.messages import FATAL_ERROR_PREFIX, RollbackAsked, Sender
+from ciuic_trainer.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic_trainer.ipc.rank_env import RankEnv, RankEnvError
 from ciuic_trainer.system import ptrace
 from ciuic_trainer.train.base.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
@@ -50,9 +50,9 @@ class StopRequest:
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     stop_requested = StopRequest()  # before the imports that take seconds
-    ptrace.allow()
-    flight_recorder.answer(environ)
-    fault_injection.arm(environ)
+    ptrace.allow_tracing()
+    flight_recorder.start_dump_server(environ)
+    fault_injection.install_handler(environ)
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
             env = RankEnv.from_environ(environ) if rank_env.ATTEMPT in environ else by_hand(environ, Path(scratch))
@@ -62,7 +62,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
             try:
                 return 0 if train(env, training, stop_requested) else STOPPED_EXIT_CODE
             except DivergedError as error:
-                Sender(env.messages_socket).send(RollbackAsked(env.rank, error.asks))
+                Sender(env.messages_socket).send(RollbackRequested(env.rank, error.asks))
                 raise
         except (TrainerError, RankEnvError) as error:
             print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
@@ -81,10 +81,10 @@ def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
         rank_env.CHECKPOINT_EVERY_STEPS: "0",
         rank_env.MEMORY_EVERY_STEPS: "0",
         rank_env.ACCELERATOR: "cpu",
-        rank_env.CONTRACT: "",
+        rank_env.COMPATIBILITY_KEY: "",
         rank_env.JOB: "",
         rank_env.GRACE_SECONDS: "30",
-        rank_env.LOG_FOLDER: "logs",
+        rank_env.LOG_DIR: "logs",
         "NODE_RANK": environ.get("GROUP_RANK", "0"),
     }
     return RankEnv.from_environ({**unsaid, **environ})

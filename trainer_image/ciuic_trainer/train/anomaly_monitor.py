@@ -8,7 +8,7 @@ import torch
 import torch.distributed
 
 from ciuic_api.wire.messages import Rollback, WarningReason
-from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.train.base.errors import DivergedError, TrainerError
 from ciuic_trainer.train.checkpoints.state import TrainState
 from ciuic_trainer.train.data.sampler import SampleOrder
@@ -152,5 +152,5 @@ class Watch:
 
     def _say(self, reason: str, message: str) -> None:
         if self._stepper.env.local_rank == 0:
-            self._sender.send(Record(self._stepper.env.rank, reason, message))
+            self._sender.send(RankWarning(self._stepper.env.rank, reason, message))
         self._log.say(message)

@@ -110,7 +110,7 @@ class Stepper:
         torch.distributed.all_reduce(sums)
         mean_loss = float((sums[0] / tokens_per_step).item())
         load = self.balance.load()
-        self.progress.work(self.own_work.step(data_seconds / micro_steps))
+        self.progress.set_compute_seconds(self.own_work.step(data_seconds / micro_steps))
         self.gate.step(lambda norm: judge(mean_loss, norm))
         self.balance.update(applied=self.gate.verdict is Verdict.GOOD)
         return StepResult(

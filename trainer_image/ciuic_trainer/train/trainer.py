@@ -22,7 +22,7 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_trainer.checkpointing.shard_format import RunMetadata
-from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import join, open_device, seed_everything
@@ -232,7 +232,7 @@ class Trainer:
 
     def _setup_checkpoints(self) -> None:
         self.metadata = RunMetadata(
-            compatibility_key=self.env.contract or contract(self.training),
+            compatibility_key=self.env.compatibility_key or contract(self.training),
             data_digest=digest(self.sources),
             sequence_length=self.training.tokens_of_sample(),
             data_paths=tuple(self.training.data.paths()),
@@ -319,7 +319,7 @@ class Trainer:
     # --- Reporting ---
 
     def _warn(self, reason: str, message: str) -> None:
-        self.sender.send(Record(self.env.rank, reason, message))
+        self.sender.send(RankWarning(self.env.rank, reason, message))
         self.log.record("remark", reason=reason, message=message)
         self.log.say(message)
 

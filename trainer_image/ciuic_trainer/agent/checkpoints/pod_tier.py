@@ -12,11 +12,11 @@ from typing import NamedTuple, TypeVar
 
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.checkpointing.manifest import Damaged
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierFull, NotHeld, ShardCorrupt
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.checkpointing.shard_reader import Content
-from ciuic_trainer.storage.s3 import Missing, Unreachable
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.checkpointing.shard_reader import ShardStream
+from ciuic_trainer.storage.s3 import ObjectNotFoundError, StoreUnreachableError
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ Tiers = Mapping[int, MemoryTier]
 class Copy(NamedTuple):
     """A shard out of another pod's memory."""
 
-    content: Content
+    content: ShardStream
     due: bool
     """It was to be uploaded, and may not have been."""
 
@@ -47,7 +47,7 @@ class Busy(Exception):
 
 def held(tiers: Tiers) -> tuple[CheckpointId, ...]:
     """What every rank has, as the headers say."""
-    return _common([{found.checkpoint for found in tier.held()} for tier in tiers.values()])
+    return _common([{found.checkpoint for found in tier.list_snapshots()} for tier in tiers.values()])
 
 
 def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
@@ -57,11 +57,11 @@ def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
 
     def sound(tier: MemoryTier) -> set[CheckpointId]:
         mine: set[CheckpointId] = set()
-        for found in tier.held():
+        for found in tier.list_snapshots():
             try:
                 if newest is None or found.checkpoint >= newest:
                     check(tier, found.checkpoint)
-            except (NotHeld, ShardCorrupt) as error:
+            except (SnapshotNotFoundError, ShardCorrupt) as error:
                 logger.warning("%s", error)
                 continue
             mine.add(found.checkpoint)
@@ -91,7 +91,7 @@ def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
     """None when it is there and sound; why it is not sound, or nothing when it is not there."""
     try:
         check(tier, checkpoint)
-    except NotHeld:
+    except SnapshotNotFoundError:
         return ""
     except ShardCorrupt as error:
         return str(error)
@@ -101,7 +101,7 @@ def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
 def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
     """What is not on the lineage. A copy that an upload reads stays for the moment: the upload discards it at its end."""
     for rank, tier in tiers.items():
-        for found in tier.held():
+        for found in tier.list_snapshots():
             if not is_on_lineage(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(
                 found.checkpoint
             ):
@@ -111,7 +111,7 @@ def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
 def fetch(
     tiers: Tiers,
     checkpoint: CheckpointId,
-    run: RunStore | None,
+    run: CheckpointRepository | None,
     wanted: Callable[[], bool],
     beside: Beside | None = None,
 ) -> None:
@@ -137,32 +137,34 @@ def _bring(
     rank: int,
     ranks: int,
     checkpoint: CheckpointId,
-    run: RunStore | None,
+    run: CheckpointRepository | None,
     wanted: Callable[[], bool],
     beside: Beside | None,
 ) -> str:
     """Says where it came from. A neighbour that does not answer is waited for where S3 does not have the checkpoint."""
-    why: Damaged | Unreachable = Damaged("the memory copy is gone and there is no store")
+    why: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
+        "the memory copy is gone and there is no store"
+    )
     if beside is not None:
         try:
             copy = beside(rank)
             _write(tier, rank, ranks, checkpoint, copy.content, persist=copy.due)
             return "the neighbour's memory"
-        except (Damaged, Unreachable) as error:
+        except (DamagedCheckpointError, StoreUnreachableError) as error:
             why = error
     if run is None:
         raise why
     try:
         _write(tier, rank, ranks, checkpoint, run.read_shard(checkpoint, rank, wanted))
-    except (Damaged, Missing):
-        if isinstance(why, Unreachable):
+    except (DamagedCheckpointError, ObjectNotFoundError):
+        if isinstance(why, StoreUnreachableError):
             raise why from None
         raise
     return "S3"
 
 
 def _write(
-    tier: MemoryTier, rank: int, ranks: int, checkpoint: CheckpointId, content: Content, persist: bool = False
+    tier: MemoryTier, rank: int, ranks: int, checkpoint: CheckpointId, content: ShardStream, persist: bool = False
 ) -> None:
     size_bytes, chunks = content
     with closing(chunks):

@@ -10,10 +10,10 @@ from concurrent.futures import Executor
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_trainer.agent.util.threads import in_thread
-from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTierError
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.s3 import Refused, StoreError, Unreachable
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.s3 import StoreError, StoreRejectedError, StoreUnreachableError
 
 from . import pod_tier
 
@@ -25,7 +25,7 @@ LONG_SECONDS = 600.0
 
 
 class Restoring:
-    def __init__(self, store: RunStore | None, threads: Executor, told: Callable[[], None]) -> None:
+    def __init__(self, store: CheckpointRepository | None, threads: Executor, told: Callable[[], None]) -> None:
         """`told` is called, on the loop, when something has come of it."""
         self._store = store
         self._threads = threads
@@ -83,14 +83,14 @@ class Restoring:
             return
         if outcome is None:
             self.restored, self._waits = checkpoint, None
-        elif isinstance(outcome, (Unreachable, Refused, pod_tier.Busy)):
+        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.Busy)):
             # Nothing is wrong with the checkpoint: that it can not be had now must not cost it.
             message = f"checkpoint {checkpoint} is waited for; the last try ended with: {outcome}"
             if self._waits is None or self._waits[1] != message:
                 logger.warning(message)
             self._waits = self._waits[0] if self._waits is not None else time.monotonic(), message
             await asyncio.sleep(FETCH_AGAIN_SECONDS)
-        elif isinstance(outcome, (Damaged, StoreError, MemoryTierError)):
+        elif isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.fail(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
         elif isinstance(outcome, pod_tier.NoRoom):
             logger.error("%s", outcome)

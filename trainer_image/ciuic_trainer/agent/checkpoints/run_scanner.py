@@ -14,9 +14,15 @@ import msgspec
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState, StoreState
-from ciuic_trainer.checkpointing.manifest import Damaged, in_order_of_use, merged
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.s3 import CONNECT_SECONDS, Missing, Refused, StoreError, Unreachable
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, merge_attempts, sort_for_restore
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.s3 import (
+    CONNECT_SECONDS,
+    ObjectNotFoundError,
+    StoreError,
+    StoreRejectedError,
+    StoreUnreachableError,
+)
 from ciuic_trainer.system.redaction import redact
 
 logger = logging.getLogger(__name__)
@@ -53,7 +59,7 @@ class _Unanswered:
 
 
 class RunWatch:
-    def __init__(self, config: AgentConfig, boot: str, store: RunStore | None, problem: str = "") -> None:
+    def __init__(self, config: AgentConfig, boot: str, store: CheckpointRepository | None, problem: str = "") -> None:
         """`store` is None where it can not even be opened: `problem` says why."""
         self._config = config
         self._boot = boot
@@ -110,7 +116,7 @@ class RunWatch:
 
     def owns(self, attempt: int) -> bool:
         """Whether OWNER.json still names this attempt: its successor claims the run before it looks what is there."""
-        return self._store is not None and self._store.owner()[0] == self._owner(attempt)
+        return self._store is not None and self._store.read_owner()[0] == self._owner(attempt)
 
     def _owner(self, attempt: int) -> Owner:
         config = self._config
@@ -126,7 +132,7 @@ class RunWatch:
         self._unanswered = _Unanswered(attempt, commits, since=time.monotonic())
         try:
             seen = self._look(attempt)
-        except Unreachable as error:
+        except StoreUnreachableError as error:
             seen = RunState(store=StoreState.UNREACHABLE, message=str(error), scanned_attempt=attempt)
         except StoreError as error:
             seen = RunState(store=StoreState.REFUSED, message=str(error), scanned_attempt=attempt)
@@ -144,8 +150,8 @@ class RunWatch:
     def _look(self, attempt: int) -> RunState:
         store = self._store
         if store is None:
-            raise Refused(self._problem)
-        store.owner()  # the smallest question: one that is slow with a long listing answers it
+            raise StoreRejectedError(self._problem)
+        store.read_owner()  # the smallest question: one that is slow with a long listing answers it
         self._unanswered = None
         if not self._probed:
             # Under a new name each time: one whose answer was lost must not look like somebody else's.
@@ -155,8 +161,8 @@ class RunWatch:
             self.claim()
         except NotOurs as error:
             logger.warning("%s", error)
-        owner, _ = store.owner()
-        attempts = store.attempts()
+        owner, _ = store.read_owner()
+        attempts = store.list_attempts()
         sound, refused, contract = self._manifests(store, attempts, attempt)
         return RunState(
             store=StoreState.OK,
@@ -171,20 +177,20 @@ class RunWatch:
         )
 
     def _manifests(
-        self, store: RunStore, recorded: Sequence[Attempt], attempt: int
+        self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int
     ) -> tuple[list[CheckpointId], list[str], str]:
         """Sound ones in order of use, what is wrong with others, and the contract of the first."""
         if self._checked_for != attempt:  # what was sound for the attempt before may have been lost with it
             self._checked, self._checked_for = {}, attempt
         directive = self.directive
-        attempts = merged(recorded, directive.lineage if directive is not None else ())
+        attempts = merge_attempts(recorded, directive.lineage if directive is not None else ())
         tip = directive.parent if directive is not None and directive.parent is not None else _highest(attempts)
-        found = store.checkpoints()
+        found = store.list_checkpoints()
         self._checked = {checkpoint: seen for checkpoint, seen in self._checked.items() if checkpoint in set(found)}
         sound: list[CheckpointId] = []
         refused: list[str] = []
         contract = ""
-        for checkpoint in in_order_of_use(found, tip, attempts)[:CHECKED_AT_MOST]:
+        for checkpoint in sort_for_restore(found, tip, attempts)[:CHECKED_AT_MOST]:
             if len(sound) >= 2 * LOOKED_AT:
                 break
             seen = self._check(store, checkpoint)
@@ -197,18 +203,18 @@ class RunWatch:
                 contract = contract or seen.contract
         return sound, refused, contract
 
-    def _check(self, store: RunStore, checkpoint: CheckpointId) -> _Checked | None:
+    def _check(self, store: CheckpointRepository, checkpoint: CheckpointId) -> _Checked | None:
         """None: it was deleted in between."""
         known = self._checked.get(checkpoint)
         if known is not None and not known.refused:
             return known
         try:
-            manifest = store.manifest(checkpoint)
+            manifest = store.get_manifest(checkpoint)
             store.check_present(manifest)
-            seen = _Checked(contract=manifest.contract)
-        except Missing:
+            seen = _Checked(contract=manifest.compatibility_key)
+        except ObjectNotFoundError:
             return None
-        except Damaged as error:
+        except DamagedCheckpointError as error:
             seen = _Checked(refused=str(error))
         self._checked[checkpoint] = seen
         return seen

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import RetentionPolicy
-from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,11 +29,16 @@ class Orders:
     def restored(self) -> CheckpointId | None:
         return next((link.restored for link in self.lineage if link.attempt == self.attempt), None)
 
-    def pending(self) -> list[tuple[int, Held]]:
+    def pending(self) -> list[tuple[int, SnapshotHeader]]:
         """By rank of this pod, what waits for its upload, whether it counts or not."""
-        return [(rank, held) for rank, tier in self.tiers.items() for held in tier.held() if held.pending]
+        return [(rank, held) for rank, tier in self.tiers.items() for held in tier.list_snapshots() if held.pending]
 
-    def uploaded(self) -> list[Held]:
+    def uploaded(self) -> list[SnapshotHeader]:
         """Of this pod's ranks, what counts and is in S3."""
-        found = [held for tier in self.tiers.values() for held in tier.held() if held.persist and held.settled]
+        found = [
+            held
+            for tier in self.tiers.values()
+            for held in tier.list_snapshots()
+            if held.persist and held.upload_finished
+        ]
         return [held for held in found if self.count(held.checkpoint)]

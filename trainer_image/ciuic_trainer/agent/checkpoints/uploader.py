@@ -15,11 +15,22 @@ from datetime import UTC, datetime, timedelta
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy, UploadState
-from ciuic_trainer.checkpointing.manifest import Damaged, ShardRecord, best_of, checksums
-from ciuic_trainer.checkpointing.memory_tier import Held, MemoryTier, NotHeld, Pinned, ShardCorrupt
-from ciuic_trainer.checkpointing.repository import RunStore
-from ciuic_trainer.storage.memory_reader import Abandoned, Window
-from ciuic_trainer.storage.s3 import Exists, StoreError
+from ciuic_trainer.checkpointing.manifest import (
+    DamagedCheckpointError,
+    ShardRecord,
+    compute_checksums,
+    read_best_checkpoint,
+)
+from ciuic_trainer.checkpointing.memory_tier import (
+    MemoryTier,
+    PinnedBuffer,
+    ShardCorrupt,
+    SnapshotHeader,
+    SnapshotNotFoundError,
+)
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
+from ciuic_trainer.storage.memory_reader import MemoryReader, TransferCanceledError
+from ciuic_trainer.storage.s3 import StoreError, WriteConflictError
 from ciuic_trainer.system.redaction import redact
 
 from .run_scanner import NotOurs
@@ -54,7 +65,7 @@ class Uploads:
     def __init__(
         self,
         *,
-        run: RunStore,
+        run: CheckpointRepository,
         world_size: int,
         claim: Callable[[], bool],
         owns: Callable[[int], bool],
@@ -139,11 +150,11 @@ class Uploads:
         """Its copies were made for restarts alone, and pods that hold them are about to go."""
         orders = self._orders
         for tier in orders.tiers.values() if orders.count(checkpoint) else ():
-            with suppress(NotHeld):
+            with suppress(SnapshotNotFoundError):
                 pinned, held = tier.pin(checkpoint)
                 with pinned:
                     if not held.persist:
-                        pinned.want()
+                        pinned.request_upload()
                         logger.info("checkpoint %s is uploaded, as a pod that holds a part of it has to go", checkpoint)
                         self.wake()
 
@@ -159,7 +170,7 @@ class Uploads:
                 committed=self._committed,
                 pending=len(waiting),
                 failing_seconds=now - since if since is not None else 0.0,
-                progressing=self._run.parts_taken > self._taken_before,
+                progressing=self._run.parts_uploaded > self._taken_before,
                 waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
                 message=redact(self._message)[:MESSAGE_CHARACTERS],
             )
@@ -171,7 +182,9 @@ class Uploads:
 
     def unsaved(self) -> bool:
         """The newest copy was made for restarts alone."""
-        return any(copies and not copies[0].persist for copies in (t.held() for t in self._orders.tiers.values()))
+        return any(
+            copies and not copies[0].persist for copies in (t.list_snapshots() for t in self._orders.tiers.values())
+        )
 
     # --- the thread -----------------------------------------------------------------------------------------------
 
@@ -181,7 +194,7 @@ class Uploads:
             try:
                 self._record_going_back()
                 moved = self._upload_next() or self._commit_next() or self._delete_next()
-            except (StoreError, Damaged) as error:
+            except (StoreError, DamagedCheckpointError) as error:
                 failures += 1
                 self._failed(str(error))
             except Exception as error:
@@ -213,7 +226,7 @@ class Uploads:
             if first:
                 self._failing_since = self._clock()
             self._message = message
-            self._taken_before = self._run.parts_taken
+            self._taken_before = self._run.parts_uploaded
         if first:
             logger.warning("uploads fail and are tried again: %s", message)
 
@@ -234,11 +247,11 @@ class Uploads:
         gone_back = any(link.skips for link in orders.lineage if link.attempt == orders.attempt)
         if not gone_back or orders.slot != 0 or orders.attempt == self._went_back:
             return
-        with suppress(Exists, NotOurs):  # the next commit says so
-            if self._run.checkpoints():
+        with suppress(WriteConflictError, NotOurs):  # the next commit says so
+            if self._run.list_checkpoints():
                 if not self._claim():
                     return  # nobody has asked for it yet
-                self._run.record(orders.attempt, orders.lineage)
+                self._run.record_lineage(orders.attempt, orders.lineage)
         self._went_back = orders.attempt
 
     def _upload_next(self) -> bool:
@@ -251,7 +264,7 @@ class Uploads:
         tier = orders.tiers[rank]
         try:
             pinned, payload = tier.open_verified(held.checkpoint)
-        except NotHeld:
+        except SnapshotNotFoundError:
             return True  # written over in between
         except ShardCorrupt as error:
             logger.warning("not uploaded: %s", error)
@@ -265,7 +278,7 @@ class Uploads:
                 tier.discard(held.checkpoint)  # the pin kept it when its branch was cleared away
         return True
 
-    def _upload(self, rank: int, held: Held, pinned: Pinned, payload: memoryview) -> None:
+    def _upload(self, rank: int, held: SnapshotHeader, pinned: PinnedBuffer, payload: memoryview) -> None:
         began = self._clock()
         with pinned:
             record = ShardRecord(
@@ -273,18 +286,18 @@ class Uploads:
                 world_size=self._world_size,
                 checkpoint=held.checkpoint,
                 size_bytes=held.size_bytes,
-                crc32s=checksums(payload),
-                best=best_of(payload),
+                crc32s=compute_checksums(payload),
+                best=read_best_checkpoint(payload),
             )
             try:
-                self._run.put_shard(record, Window(payload, lambda: self._orders.count(held.checkpoint)))
-            except Abandoned:
+                self._run.put_shard(record, MemoryReader(payload, lambda: self._orders.count(held.checkpoint)))
+            except TransferCanceledError:
                 logger.info("the upload of checkpoint %s is given up: its branch is dead", held.checkpoint)
             else:
                 self._shard_seconds = max(self._shard_seconds, self._clock() - began)
                 # Before it counts as done: a commit that is due must not be forgotten between the two.
                 self._uploaded(held.checkpoint)
-            pinned.settle()
+            pinned.finish_upload()
 
     def _uploaded(self, checkpoint: CheckpointId) -> None:
         with self._lock:
@@ -298,17 +311,17 @@ class Uploads:
         orders = self._orders
         with self._lock:
             waiting = sorted(self._uncommitted)
-        damaged: Damaged | None = None
+        damaged: DamagedCheckpointError | None = None
         for checkpoint in waiting:
             try:
                 if not self._claim():
                     return False
                 missing = self._run.commit(checkpoint, orders.lineage)
-            except (Exists, NotOurs) as error:
+            except (WriteConflictError, NotOurs) as error:
                 logger.warning("checkpoint %s is not committed: %s", checkpoint, error)
                 self._give_up(checkpoint)
                 continue
-            except Damaged as error:
+            except DamagedCheckpointError as error:
                 damaged = damaged or error
                 continue
             if not missing:
@@ -372,17 +385,17 @@ class Uploads:
             return confirmed() and self._owns(orders.attempt)
 
         if orders.attempt and confirmed():
-            yield from self._run.retain(orders.attempt, orders.lineage, keep, may_delete)
+            yield from self._run.delete_expired(orders.attempt, orders.lineage, keep, may_delete)
             if self._clock() - self._swept_at > SWEEP_EVERY_SECONDS:
                 before = datetime.now(UTC) - ORPHANS_AFTER
-                yield from self._run.sweep(orders.attempt, orders.lineage, before, may_delete)
+                yield from self._run.delete_abandoned(orders.attempt, orders.lineage, before, may_delete)
                 self._swept_at = self._clock()
 
 
 def _settle(tier: MemoryTier, checkpoint: CheckpointId) -> None:
     try:
         pinned, _ = tier.pin(checkpoint)
-    except NotHeld:
+    except SnapshotNotFoundError:
         return
     with pinned:
-        pinned.settle()
+        pinned.finish_upload()

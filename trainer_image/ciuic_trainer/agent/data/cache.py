@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc.data_requests import DataFile
 
 KEPT_FREE = 0.1
@@ -89,7 +89,7 @@ class ShardCache:
                     crc32 = zlib.crc32(piece, crc32)
                     size_bytes += opened.write(piece)
                 if (size_bytes, crc32) != (file.size_bytes, file.crc32):
-                    raise Damaged(
+                    raise DamagedCheckpointError(
                         f"{file.url} is not what its manifest describes: make the data anew, or copy it again"
                     )
                 opened.flush()

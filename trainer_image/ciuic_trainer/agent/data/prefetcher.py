@@ -13,10 +13,17 @@ from pathlib import Path
 import msgspec
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_trainer.checkpointing.manifest import Damaged
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile, Problem
-from ciuic_trainer.storage.s3 import PART_BYTES, Denied, Missing, Refused, Store, StoreError
+from ciuic_trainer.ipc.data_requests import DataFile, DownloadProblem
+from ciuic_trainer.storage.s3 import (
+    PART_BYTES,
+    ObjectNotFoundError,
+    Store,
+    StoreAuthenticationError,
+    StoreError,
+    StoreRejectedError,
+)
 
 from .cache import NoRoom, ShardCache
 
@@ -35,7 +42,7 @@ class Preload:
         self._config = config
         self._cache = cache
         self._folder: Path | None = None
-        self._told: tuple[Path | None, dict[str, Problem]] = (None, {})
+        self._told: tuple[Path | None, dict[str, DownloadProblem]] = (None, {})
         """Problems, and in which folder they stand."""
         self._stores: dict[str, Store] = {}
         self._denied_since: float | None = None
@@ -60,20 +67,20 @@ class Preload:
         """Brings the first file that is missing. False: there is none, or it can not be had now."""
         folder = self._folder
         assert folder is not None
-        files = data_requests.asked(folder)
+        files = data_requests.read_requests(folder)
         names = {file.name for file in files}
-        for found in data_requests.brought(folder):
+        for found in data_requests.list_downloaded(folder):
             if found.name not in names:
                 found.unlink()  # first: what a rank finds here is kept
         if self._cache is not None:
             self._cache.keep(files)
-        problems: dict[str, Problem] = {}
+        problems: dict[str, DownloadProblem] = {}
         moved = False
         for file in files:
             try:
                 moved = self._bring(folder, file)
-            except (StoreError, Damaged, NoRoom, OSError) as error:
-                problems[file.name] = Problem(str(error), self._lasts(file, error))
+            except (StoreError, DamagedCheckpointError, NoRoom, OSError) as error:
+                problems[file.name] = DownloadProblem(str(error), self._lasts(file, error))
             if moved:
                 break
         if not problems:
@@ -92,15 +99,15 @@ class Preload:
             with draft.open("wb") as opened:
                 size_bytes = sum(opened.write(piece) for piece in self._content(bucket, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
-                raise Damaged(f"a file of {file.url} is shorter than it says; copy it again")
+                raise DamagedCheckpointError(f"a file of {file.url} is shorter than it says; copy it again")
             draft.rename(found)
             return True
         if self._cache is None:
-            raise Refused("token data in S3 is kept on a disk of the node: set spec.cache")
+            raise StoreRejectedError("token data in S3 is kept on a disk of the node: set spec.cache")
         if not self._cache.take(file):
             starts = range(0, file.size_bytes, PART_BYTES)
             parts = [(key, range(start, min(start + PART_BYTES, file.size_bytes))) for start in starts]
-            with closing(self._store(bucket).ranges(parts, lambda: True)) as pieces:
+            with closing(self._store(bucket).read_ranges(parts, lambda: True)) as pieces:
                 return self._cache.put(file, pieces)
         if not found.is_symlink():
             found.symlink_to(self._cache.place(file))
@@ -110,12 +117,15 @@ class Preload:
     def _content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
         if file.pieces:
             parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
-            return self._store(bucket).ranges(parts, lambda: True)
+            return self._store(bucket).read_ranges(parts, lambda: True)
         try:
             return [self._store(bucket).get(key)[0]]
-        except Denied:
+        except StoreAuthenticationError:
             raise
-        except (Missing, Refused):  # S3 says 403 of what is not there to keys that may not list the bucket
+        except (
+            ObjectNotFoundError,
+            StoreRejectedError,
+        ):  # S3 says 403 of what is not there to keys that may not list the bucket
             if file.optional:
                 return []
             raise
@@ -129,18 +139,18 @@ class Preload:
 
     def _lasts(self, file: DataFile, error: Exception) -> bool:
         """What came damaged is fetched once more."""
-        if isinstance(error, Denied):
+        if isinstance(error, StoreAuthenticationError):
             now = time.monotonic()
             self._denied_since = self._denied_since or now
             return now - self._denied_since > RENEWAL_SECONDS
-        return isinstance(error, (Missing, Refused, PermissionError)) or (
-            isinstance(error, Damaged) and file.name in self._told[1]
+        return isinstance(error, (ObjectNotFoundError, StoreRejectedError, PermissionError)) or (
+            isinstance(error, DamagedCheckpointError) and file.name in self._told[1]
         )
 
-    def _tell(self, folder: Path, problems: dict[str, Problem]) -> None:
+    def _tell(self, folder: Path, problems: dict[str, DownloadProblem]) -> None:
         for name, problem in problems.items():
             if self._told[1].get(name) != problem:
                 logger.warning("%s can not be brought: %s", name, problem.message)
         if (folder, problems) != self._told and (problems or self._told[1]):
-            data_requests.tell(folder, problems)
+            data_requests.write_problems(folder, problems)
         self._told = folder, problems

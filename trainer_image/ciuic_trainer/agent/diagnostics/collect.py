@@ -49,7 +49,7 @@ def known(subjects: Sequence[Subject]) -> dict[str, Any]:
 def _pod() -> dict[str, Any]:
     """Its memory, and what else tells of it and of the load of its node."""
     files = {path: text for path in POD_FILES if (text := _read(path))}
-    return {"memory": vars(cgroup_memory.look()), "pod": files}
+    return {"memory": vars(cgroup_memory.read_memory_stats()), "pod": files}
 
 
 def _kept(subject: Subject) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, 
     below = descendants(started)
     pid = tells if tells in below else started
     began, cpu = time.monotonic(), _cpu_seconds(pid)
-    flight_recorder.ask(subject.collectives_file)
+    flight_recorder.request_dump(subject.collectives_file)
     before, _ = stacks.read(pid)
     again_at = time.monotonic() + BETWEEN_SECONDS
     others = [child for child in below if child != pid]
@@ -82,14 +82,14 @@ def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, 
     after, unread = stacks.read(pid)
     main = next((threads[0].frames for threads in (after, before) if threads), ())
     elapsed = max(time.monotonic() - began, 0.001)
-    calls = flight_recorder.answered(subject.collectives_file)
+    calls = flight_recorder.read_dump(subject.collectives_file)
     share = round(max(0.0, _cpu_seconds(pid) - cpu) / elapsed, 2)
     told = Stack(
         rank=subject.rank,
         process_state=state,
         cpu_share=share,
         frames=tuple(frame[:FRAME_CHARACTERS] for frame in main[:FRAMES]),
-        collectives=flight_recorder.telling(calls, ranks),
+        collectives=flight_recorder.select_for_report(calls, ranks),
     )
     whole = {
         "rank": subject.rank,

@@ -14,7 +14,7 @@ from typing import Any
 
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_trainer.agent.ranks.group import Subject
-from ciuic_trainer.checkpointing.repository import RunStore
+from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import StoreError
 from ciuic_trainer.system.redaction import redact_document
 
@@ -29,7 +29,7 @@ Collect = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
 @dataclass
 class Witness:
-    store: RunStore | None
+    store: CheckpointRepository | None
     folder: Path
     """In the pod. `kubectl deepseek diagnostics` reads it where the store has nothing."""
     threads: Executor
@@ -65,7 +65,7 @@ class Witness:
         if self.store is not None:
             self._follow(asyncio.create_task(self._upload_profile(self.store, file)))
 
-    async def _upload_profile(self, store: RunStore, file: Path) -> None:
+    async def _upload_profile(self, store: CheckpointRepository, file: Path) -> None:
         def upload() -> str:
             with file.open("rb") as opened:
                 return store.put_profile(file.name, opened)
@@ -108,7 +108,7 @@ class Witness:
         name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
         store = self.store
         try:
-            place = await loop.run_in_executor(self.uploading, lambda: store.put_evidence(name, data))
+            place = await loop.run_in_executor(self.uploading, lambda: store.put_diagnostics(name, data))
         except StoreError as error:
             logger.warning("evidence %s could not be uploaded: %s", name, error)
             return

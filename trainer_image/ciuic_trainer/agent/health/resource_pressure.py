@@ -14,7 +14,7 @@ from pathlib import Path
 from stat import S_ISDIR
 
 from ciuic_trainer.system import cgroup_memory
-from ciuic_trainer.system.cgroup_memory import Memory, readable
+from ciuic_trainer.system.cgroup_memory import MemoryStats, format_bytes
 
 LOOK_SECONDS = 5.0
 SHORT = 0.05
@@ -64,10 +64,10 @@ def told(known: Mapping[str, str], rooms: Iterable[Room]) -> dict[str, str]:
     }
 
 
-def rooms(memory: Memory, volumes: Iterable[Volume]) -> Iterator[Room]:
+def rooms(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator[Room]:
     raise_it = "raise limits.memory of the trainer container in spec.podTemplate"
     if memory.limit_bytes:
-        used = f"{readable(memory.used_bytes)} of {readable(memory.limit_bytes)}"
+        used = f"{format_bytes(memory.used_bytes)} of {format_bytes(memory.limit_bytes)}"
         yield Room(
             what="memory",
             left=1 - memory.used_bytes / memory.limit_bytes,
@@ -81,7 +81,7 @@ def rooms(memory: Memory, volumes: Iterable[Volume]) -> Iterator[Room]:
         sentence=f"did nothing for {share} but wait for memory; {raise_it}",
     )
     for volume in volumes:
-        free = f"{readable(volume.free_bytes)} of {readable(volume.size_bytes)}"
+        free = f"{format_bytes(volume.free_bytes)} of {format_bytes(volume.size_bytes)}"
         left = volume.free_bytes / volume.size_bytes
         if volume.of_node:
             sentence = f"has {free} left on its node's disk, where the kubelet ends pods at a tenth; make room there"
@@ -143,7 +143,7 @@ class ShortageWatch:
     def _look_forever(self) -> None:
         while True:
             found = volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
-            now = told(self._known, rooms(cgroup_memory.look(), found))
+            now = told(self._known, rooms(cgroup_memory.read_memory_stats(), found))
             if now != self._known:
                 self._known = now
                 self._changed()

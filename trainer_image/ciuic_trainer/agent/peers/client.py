@@ -13,10 +13,10 @@ from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_trainer.agent.checkpoints.pod_tier import Copy
-from ciuic_trainer.checkpointing.manifest import Damaged
-from ciuic_trainer.checkpointing.shard_reader import Content
-from ciuic_trainer.storage.memory_reader import Abandoned
-from ciuic_trainer.storage.s3 import Unreachable
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
+from ciuic_trainer.checkpointing.shard_reader import ShardStream
+from ciuic_trainer.storage.memory_reader import TransferCanceledError
+from ciuic_trainer.storage.s3 import StoreUnreachableError
 
 PATH = "/v1/neighbour"
 SCHEME = "Bearer"
@@ -34,30 +34,32 @@ def read_shard(
     are still there: that is no fault of theirs.
     """
     if listener is None:
-        raise Unreachable("it is not known yet where the neighbour listens")
+        raise StoreUnreachableError("it is not known yet where the neighbour listens")
     host, _, port = listener.address.rpartition(":")
     connection = HTTPSConnection(host, int(port), timeout=SILENT_SECONDS, context=_any_certificate())
     try:
         connection.connect()
         certificate = connection.sock.getpeercert(binary_form=True)
         if hashlib.sha256(certificate or b"").hexdigest() != listener.certificate:
-            raise Unreachable("somebody else answers in the neighbour's place")
+            raise StoreUnreachableError("somebody else answers in the neighbour's place")
         headers = {"Authorization": f"{SCHEME} {token}"}
         connection.request("GET", f"{PATH}/{rank}/{checkpoint}", headers=headers)
         response = connection.getresponse()
         if response.status == HTTPStatus.FORBIDDEN:
-            raise Unreachable("the neighbour is not of this attempt")
+            raise StoreUnreachableError("the neighbour is not of this attempt")
         if response.status != 200:
-            raise Damaged(f"the neighbour does not have {checkpoint} of rank {rank} (status {response.status})")
+            raise DamagedCheckpointError(
+                f"the neighbour does not have {checkpoint} of rank {rank} (status {response.status})"
+            )
         size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM])
         due = response.headers[DUE] == "1"
     except (OSError, HTTPException) as error:
         connection.close()
-        raise Unreachable(f"the neighbour does not answer: {error}") from error
-    except (Damaged, Unreachable):
+        raise StoreUnreachableError(f"the neighbour does not answer: {error}") from error
+    except (DamagedCheckpointError, StoreUnreachableError):
         connection.close()
         raise
-    return Copy(Content(size_bytes, _checked(connection, response, (size_bytes, crc), wanted)), due)
+    return Copy(ShardStream(size_bytes, _checked(connection, response, (size_bytes, crc), wanted)), due)
 
 
 def _checked(
@@ -69,15 +71,15 @@ def _checked(
     try:
         while piece := response.read(PIECE_BYTES):
             if not wanted():
-                raise Abandoned
+                raise TransferCanceledError
             yield last
             size_bytes, crc, last = size_bytes + len(piece), zlib.crc32(piece, crc), memoryview(piece)
     except (OSError, HTTPException) as error:
-        raise Unreachable(f"the neighbour broke off: {error}") from error
+        raise StoreUnreachableError(f"the neighbour broke off: {error}") from error
     finally:
         connection.close()
     if (size_bytes, crc) != expected:
-        raise Damaged("the neighbour's copy fails its checksum: it was written over, or is damaged")
+        raise DamagedCheckpointError("the neighbour's copy fails its checksum: it was written over, or is damaged")
     yield last
 
 

@@ -24,10 +24,10 @@ from ciuic_api.wire.messages import Directive, Listener
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.agent.ranks.launch import Launch
 from ciuic_trainer.agent.util.threads import in_thread
-from ciuic_trainer.checkpointing.manifest import Damaged
-from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, NotHeld, Reservation
-from ciuic_trainer.storage.memory_reader import Abandoned
-from ciuic_trainer.storage.s3 import Unreachable
+from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
+from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, Reservation, SnapshotNotFoundError
+from ciuic_trainer.storage.memory_reader import TransferCanceledError
+from ciuic_trainer.storage.s3 import StoreUnreachableError
 
 from .client import CHECKSUM, DUE, SCHEME, read_shard
 
@@ -113,7 +113,7 @@ class Copies:
                 for piece in pieces:
                     await response.write(piece)
                     await asyncio.sleep(0)  # a fast connection would keep the agent from everything else
-        except NotHeld:
+        except SnapshotNotFoundError:
             return web.Response(status=404)
         return response
 
@@ -130,9 +130,9 @@ class Copies:
 
     async def _copy(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         outcome = await in_thread(self._threads, lambda: self._keep(attempt, listener, checkpoint))
-        if outcome is None or isinstance(outcome, Abandoned):
+        if outcome is None or isinstance(outcome, TransferCanceledError):
             return
-        known = isinstance(outcome, (Damaged, Unreachable, MemoryTierError, OSError))
+        known = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
         said = str(outcome) if known else "".join(traceback.format_exception(outcome))
         if said != self._said:
             self._said = said
@@ -146,11 +146,11 @@ class Copies:
         # Where some shards of a checkpoint were not to be had, the others go: the next one would be written over a whole copy.
         useful = {*pod_tier.held(tiers), checkpoint}
         for tier in tiers.values():
-            for held in tier.held():
+            for held in tier.list_snapshots():
                 if held.checkpoint not in useful:
                     tier.discard(held.checkpoint)
         for rank, tier in tiers.items():
-            if any(held.checkpoint == checkpoint for held in tier.held()):
+            if any(held.checkpoint == checkpoint for held in tier.list_snapshots()):
                 continue
             (size_bytes, chunks), due = read_shard(listener, attempt.token, checkpoint, wanted, rank)
             with closing(chunks):
@@ -162,6 +162,6 @@ class Copies:
         with self._lock:
             reservation = tier.reserve(persist=True) if wanted() else None
             if reservation is None:
-                raise Abandoned
+                raise TransferCanceledError
             reservation.begin(size_bytes)
         return reservation

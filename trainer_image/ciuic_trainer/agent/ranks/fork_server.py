@@ -164,13 +164,13 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
         else:
             os.environ[name] = value
     if listener is not None:
-        os.environ[rank_env.LISTENER] = str(listener)
+        os.environ[rank_env.RENDEZVOUS_FD] = str(listener)
     _reseed_generators()
     # At its end what was frozen is let go as after exec: bindings complain of what is not, on dozens of lines.
     atexit.register(gc.unfreeze)
-    ptrace.allow()
-    flight_recorder.answer(os.environ)
-    fault_injection.arm(os.environ)
+    ptrace.allow_tracing()
+    flight_recorder.start_dump_server(os.environ)
+    fault_injection.install_handler(os.environ)
     torch = sys.modules.get("torch")
     if torch is not None and fork.threads is not None:
         torch.set_num_threads(fork.threads)

@@ -55,7 +55,7 @@ class LocalRanks:
         self._readers: dict[int, ProgressReader] = {}
         self._pace = Pace(0)
         self._start = Start.LOADS
-        self._memory = cgroup_memory.Memory()
+        self._memory = cgroup_memory.MemoryStats()
         """As it was when the ranks were started."""
         self.log = LogWatch(time.monotonic, wake)
         self.remarks: dict[str, RankWarning] = {}
@@ -87,7 +87,7 @@ class LocalRanks:
         """How many were started. Raises OSError, before the first of them lives, when their files can not be written."""
         starts = self._launch.ranks(directive)
         self._attempt = directive.attempt
-        self._memory = cgroup_memory.look()
+        self._memory = cgroup_memory.read_memory_stats()
         self._pace = Pace(directive.restore.checkpoint.step if directive.restore else 0)
         self._start = Start.LOADS
         self.log.begin()
@@ -95,14 +95,14 @@ class LocalRanks:
             self._readers[rank.number] = ProgressReader(rank.progress_file)
             listener = self._launch.listener_at(directive.rendezvous) if rank.number == 0 else None
             self.processes.start(rank.number, rank.command, rank.environ, listener, self.log.hear, self._wake)
-            fault_injection.announce(rank.environ, self.processes.members[rank.number].pid)
+            fault_injection.write_pid_file(rank.environ, self.processes.members[rank.number].pid)
         self._launch.leave_listener()
         return len(starts)
 
     # --- what is seen of them -------------------------------------------------------------------------------------
 
-    def hear(self, message: messages.Record | messages.RollbackAsked) -> None:
-        if isinstance(message, messages.RollbackAsked):
+    def hear(self, message: messages.RankWarning | messages.RollbackRequested) -> None:
+        if isinstance(message, messages.RollbackRequested):
             logger.warning(
                 "rank %s asks to go back to step %s: %s",
                 message.rank,
@@ -129,7 +129,7 @@ class LocalRanks:
         return tuple(rank.exit_code for rank in self.processes.members.values())
 
     def phase_times(self) -> tuple[PhaseTime, ...]:
-        return phase_times(reader.stays_seconds() for reader in self._readers.values())
+        return phase_times(reader.read_phase_durations() for reader in self._readers.values())
 
     def metrics(self, now: float) -> Metrics | None:
         """Of rank 0, where it is here."""
@@ -139,7 +139,7 @@ class LocalRanks:
     def failure(self, now: float) -> AgentFailure | None:
         if all(code in (None, 0) for code in self.exit_codes()):
             return None
-        oom_kill = cgroup_memory.detect_oom_kill(self._memory, cgroup_memory.look())
+        oom_kill = cgroup_memory.detect_oom_kill(self._memory, cgroup_memory.read_memory_stats())
         return rank_failure(list(self.processes.members.values()), now, oom_kill)
 
     def subjects(self) -> list[Subject]:

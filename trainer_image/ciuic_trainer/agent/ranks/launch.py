@@ -20,7 +20,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.ipc import fault_injection, flight_recorder, progress
 from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.system.cgroup_cpu import cpus
+from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 
 from .fork_client import ONE_THREAD, TRAINER_MODULES, ForkServer, plan_preload
 from .script_imports import Preload
@@ -78,7 +78,7 @@ class Launch:
         """The same of another slot, of whose shards this pod keeps copies: one that is whole, and one that comes."""
         folder = self._memory / "neighbour"
         return {
-            number: MemoryTier(folder / f"rank-{number:05d}", number, self.world_size, most_buffers=2)
+            number: MemoryTier(folder / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
             for number in self._numbers(slot)
         }
 
@@ -160,17 +160,17 @@ class Launch:
                 checkpoint_every_steps=self._config.checkpoint_every_steps,
                 memory_every_steps=self._config.memory_every_steps,
                 accelerator=self._config.accelerator,
-                contract=self._config.compatibility_key,
+                compatibility_key=self._config.compatibility_key,
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
-                data_folder=self.data_folder(directive.attempt),
-                log_folder=self.log_folder / f"attempt-{directive.attempt}",
+                data_dir=self.data_folder(directive.attempt),
+                log_dir=self.log_folder / f"attempt-{directive.attempt}",
             )
             environ = (
                 base | rank.to_environ() | {flight_recorder.ENV: str(self.collectives_file(directive.attempt, number))}
             )
             if self._config.chaos:
-                environ[fault_injection.ENV] = str(fault_injection.file_of(folder, number))
+                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(folder, number))
             starts.append(RankStart(number, self._command(), environ, record))
         return starts
 
@@ -232,7 +232,7 @@ class Launch:
                 base.setdefault(name, f"{prefix}{self._config.interface}")
         elif (own := self._own_interface()) is not None:
             base.setdefault("GLOO_SOCKET_IFNAME", own)
-        base.setdefault("OMP_NUM_THREADS", str(max(1, cpus() // self._config.ranks_per_node)))
+        base.setdefault("OMP_NUM_THREADS", str(max(1, count_usable_cpus() // self._config.ranks_per_node)))
         base.setdefault("DS_ACCELERATOR", vendor.device)
         base.setdefault("PYTHONUNBUFFERED", "1")
         base.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # asking whether there is a GPU opens no context on it

@@ -137,7 +137,7 @@ def _forked_or_executed(
             logger.info("rank %s is started by exec: %s", rank, error)
     process = subprocess.Popen(
         list(command),
-        env={**environ} if listener is None else {**environ, rank_env.LISTENER: str(listener)},
+        env={**environ} if listener is None else {**environ, rank_env.RENDEZVOUS_FD: str(listener)},
         pass_fds=() if listener is None else (listener,),
         stdin=subprocess.DEVNULL,
         stdout=output,

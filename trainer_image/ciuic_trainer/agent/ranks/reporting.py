@@ -19,7 +19,7 @@ def rank_states(ranks: Mapping[int, Rank], readers: Mapping[int, ProgressReader]
     states = []
     for number, rank in sorted(ranks.items()):
         seen = readers[number].read()
-        moved_at = seen.moved_at_seconds if seen is not None and seen.phase is not Phase.SCRIPT else None
+        moved_at = seen.updated_at_seconds if seen is not None and seen.phase is not Phase.SCRIPT else None
         states.append(
             RankState(
                 rank=number,
@@ -29,7 +29,7 @@ def rank_states(ranks: Mapping[int, Rank], readers: Mapping[int, ProgressReader]
                 stalled_seconds=max(0.0, now - moved_at) if moved_at is not None else 0.0,
                 no_output_seconds=max(0.0, now - rank.printed_at) if moved_at is None else 0.0,
                 exit_code=rank.exit_code,
-                compute_seconds=round(seen.work_seconds, 6) if seen else 0.0,
+                compute_seconds=round(seen.compute_seconds, 6) if seen else 0.0,
             )
         )
     return tuple(states)

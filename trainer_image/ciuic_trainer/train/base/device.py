@@ -19,7 +19,7 @@ from ciuic_api.accelerators import VENDORS, Vendor, row_of
 from ciuic_api.training.memory_estimate import Room
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system import cgroup_memory
-from ciuic_trainer.system.cgroup_cpu import cpus
+from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 
 from .errors import ConfigurationError
 
@@ -78,7 +78,7 @@ BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
 def room(device: Device, env: RankEnv) -> Room:
     """What every rank may use, the least of all. All ranks call it together."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    limit = cgroup_memory.look().limit_bytes
+    limit = cgroup_memory.read_memory_stats().limit_bytes
     container = min(physical, limit or physical) - env.memory_tier_bytes
     host = max(0, container) // env.local_world_size
     least = torch.tensor([host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch)
@@ -111,7 +111,7 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
     module = torch.get_device_module(vendor.device)
     if not module.is_available():
         raise ConfigurationError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
-    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, cpus() // env.local_world_size)))
+    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, count_usable_cpus() // env.local_world_size)))
     if vendor.device == "cpu":
         os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step
         return Device(torch.device("cpu"), module, vendor.backend)
@@ -139,7 +139,7 @@ def join(env: RankEnv, device: Device) -> None:
         env.world_size,
         is_master=env.rank == 0 and not torchrun_has_one,
         timeout=COLLECTIVE_TIMEOUT,
-        master_listen_fd=env.listener,
+        master_listen_fd=env.rendezvous_fd,
     )
     torch.distributed.init_process_group(
         device.backend, store=store, rank=env.rank, world_size=env.world_size, timeout=COLLECTIVE_TIMEOUT

@@ -20,7 +20,14 @@ import torch.distributed
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RestoreFailure
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
-from ciuic_trainer.checkpointing.shard_format import RunMetadata, Shard, ShardIdentity, ShardLayout, layout, parse
+from ciuic_trainer.checkpointing.shard_format import (
+    RunMetadata,
+    Shard,
+    ShardIdentity,
+    ShardLayout,
+    build_layout,
+    parse_shard,
+)
 from ciuic_trainer.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.errors import DamagedError, RestoreError
@@ -46,7 +53,7 @@ def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
     """Read the run's metadata from the header of a checkpoint in the memory tier."""
     pinned, _ = MemoryTier(env.memory_tier_dir, env.rank, env.world_size).pin(checkpoint)
     with pinned:
-        return load_section(parse(pinned.payload()), "run", RunMetadata)
+        return load_section(parse_shard(pinned.payload()), "run", RunMetadata)
 
 
 class Copying:
@@ -82,7 +89,7 @@ class Copying:
         """
         pinned, payload = self._tier.open_verified(checkpoint)
         with pinned:
-            shard = parse(payload)
+            shard = parse_shard(payload)
             expected = ShardIdentity(checkpoint=checkpoint, rank=self._env.rank, world_size=self._env.world_size)
             if shard.identity != expected:
                 raise RestoreError(f"asked for {expected}, the shard says {shard.identity}")
@@ -183,4 +190,4 @@ class Copying:
         identity = ShardIdentity(
             checkpoint=CheckpointId(step, self._env.attempt), rank=self._env.rank, world_size=self._env.world_size
         )
-        return layout(identity, state.specs(), state.state)
+        return build_layout(identity, state.specs(), state.state)

@@ -6,7 +6,7 @@ from functools import partial
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.shard_format import RunMetadata
-from ciuic_trainer.ipc.messages import Record, Sender
+from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
@@ -81,7 +81,7 @@ class Checkpoints:
         )
 
     def _say(self, step: int, reason: str, message: str) -> None:
-        self._sender.send(Record(self._env.rank, reason, f"step {step}: {message}"))
+        self._sender.send(RankWarning(self._env.rank, reason, f"step {step}: {message}"))
         self._log.record("checkpoint-skipped", step=step, reason=reason)
         self._log.say(f"step {step}: {message}")
 

@@ -17,12 +17,12 @@ class Mapped:
 
     def payload(self, reservation: Reservation) -> torch.Tensor:
         """All the room there is for one. After `begin`: only then has every page its memory."""
-        file = reservation.status()
+        file = reservation.stat()
         area = self._areas.get(file.st_ino)
         if area is None or area.nbytes < file.st_size:
             if area is not None:  # else the device would take what is mapped there next for it
                 self._lock_pages(area, locked=False)
-            area = self._areas[file.st_ino] = torch.frombuffer(reservation.area(), dtype=torch.uint8)
+            area = self._areas[file.st_ino] = torch.frombuffer(reservation.map_buffer(), dtype=torch.uint8)
             self._lock_pages(area, locked=True)
         return area[HEADER_BYTES:]
 

@@ -19,7 +19,7 @@ import torch
 
 from ciuic_api.training.compatibility import difference
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.checkpointing.layout import Layout, places
+from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
 from ciuic_trainer.checkpointing.shard_format import RunMetadata, Shard, Stored, TensorSpec, convert_strictly
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import DamagedError, PeerDamagedError, RestoreError
@@ -145,12 +145,12 @@ def _restore_partitions(shard: Shard, engine: Engine) -> None:
             f"the checkpoint has another {differing[0]} ({saved_shapes.get(differing[0])}, here"
             f" {shapes.get(differing[0])}) and {len(differing) - 1} more differences; it is of another model"
         )
-    targets = {place.parameter: place for place in places(ours, shard.identity.world_size)}
+    targets = {place.parameter: place for place in iter_partitions(ours, shard.identity.world_size)}
     tensors = _partitioned(engine)
     for kind in KINDS:
         for number, group in enumerate(saved):
             flat = _from_bytes(shard.data(f"{kind}.{number}"), torch.float32)
-            for place in places([group], shard.identity.world_size):
+            for place in iter_partitions([group], shard.identity.world_size):
                 target = targets[place.parameter]
                 values = flat[place.offset : place.offset + place.size]
                 tensors[f"{kind}.{target.group}"].data[target.offset : target.offset + target.size] = values

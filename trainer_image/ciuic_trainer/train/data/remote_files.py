@@ -13,20 +13,20 @@ _POLL_SECONDS = 0.05
 
 def folder_of(env: RankEnv, field: str, url: str) -> Path:
     """Where they will be."""
-    if env.data_folder is None:
+    if env.data_dir is None:
         raise ConfigurationError(
             f"{field}: {url} is brought by the agent of a pod, and by hand there is none; copy it to this machine and name"
             " the folder"
         )
-    return env.data_folder
+    return env.data_dir
 
 
 def wait(folder: Path, name: str, field: str) -> Path:
     """Until it is there. Raises ConfigurationError where that will not be before somebody acts."""
     path = folder / name
     while not path.exists():
-        problem = data_requests.problem(folder, name)
-        if problem is not None and problem.lasting:
+        problem = data_requests.read_problem(folder, name)
+        if problem is not None and problem.permanent:
             raise ConfigurationError(f"{field}: {problem.message}")
         time.sleep(_POLL_SECONDS)
     return path

@@ -95,7 +95,7 @@ class BroughtFiles:
         self._asker = asker
         self._expected: dict[Split, tuple[str, ...]] = {}
         self._tokens: dict[str, Tokens] = {}
-        data_requests.ask(folder, asker, [DataFile(name=self._here(MANIFEST), url=f"{url}/{MANIFEST}")])
+        data_requests.request_files(folder, asker, [DataFile(name=self._here(MANIFEST), url=f"{url}/{MANIFEST}")])
         self.manifest: Manifest = parse_manifest(self._brought(MANIFEST).read_bytes(), f"{url}/{MANIFEST}")
 
     def tokens(self, shard: Shard) -> Tokens:
@@ -118,7 +118,7 @@ class BroughtFiles:
             )
             for shard in shards
         ]
-        data_requests.ask(self._folder, f"{self._asker}-{split}", wanted)
+        data_requests.request_files(self._folder, f"{self._asker}-{split}", wanted)
         self._tokens = _still_expected(self._tokens, self._expected)
 
     def _here(self, file: str) -> str:

@@ -33,13 +33,13 @@ class Log:
         self._out = out if env.rank == 0 and ATTEMPT in environ else None
         folders = [Path(folder) for folder in (environ.get(JSON_LOG_DIR),) if folder]
         if TrackerKind.JSON_LINES in wanted:
-            folders.append(env.log_folder)
+            folders.append(env.log_dir)
         name = f"rank-{env.rank:05d}"
         self._files = [
             Parts(folder, lambda number: f"{name}.{number:05d}.jsonl" if number else f"{name}.jsonl")
             for folder in folders
         ]
-        self._trackers = open_trackers(wanted, env.log_folder, env.job, env.attempt) if env.rank == 0 else []
+        self._trackers = open_trackers(wanted, env.log_dir, env.job, env.attempt) if env.rank == 0 else []
         self._said: set[str] = set()
         """What was said of files that can not be written to. A full disk may have room again."""
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch.profiler import profile
 
 from ciuic_api.training.spec import Profile
-from ciuic_trainer.ipc.messages import Profiled, Sender
+from ciuic_trainer.ipc.messages import ProfileWritten, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
@@ -74,7 +74,7 @@ class Profiler:
         rows = summary(recorded.key_averages(), accelerated=not self._device.is_cpu)
         self._log.say(table(rows))
         self._log.record("profile", step=last, file=str(file), rows=[row._asdict() for row in rows])
-        self._sender.send(Profiled(self._env.rank, file.name))
+        self._sender.send(ProfileWritten(self._env.rank, file.name))
 
 
 def summary(averages: Any, *, accelerated: bool) -> list[Row]:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ciuic_trainer.ipc.data_requests import Piece
+from ciuic_trainer.ipc.data_requests import ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import local_partition
 
@@ -34,7 +34,7 @@ class Wanted(NamedTuple):
     """Where it goes."""
     dtype: torch.dtype
     """Of the file."""
-    piece: Piece
+    piece: ObjectRange
 
 
 class Weights:
@@ -59,7 +59,7 @@ class Weights:
                 found = self._stored(part)
                 dtype = DTYPES[found.dtype]
                 first, last = (found.start + (element - at) * dtype.itemsize for element in (low, high))
-                yield Wanted(values[low - start : high - start], dtype, Piece(found.file, first, last))
+                yield Wanted(values[low - start : high - start], dtype, ObjectRange(found.file, first, last))
             at += part.elements
 
     def _parts(self, parameter: str, shape: tuple[int, ...]) -> list[Part]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ciuic_trainer.ipc import data_requests
-from ciuic_trainer.ipc.data_requests import DataFile, Piece
+from ciuic_trainer.ipc.data_requests import DataFile, ObjectRange
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data import remote_files
@@ -31,7 +31,7 @@ class WeightFiles(Protocol):
 
     def names(self) -> Sequence[str]: ...
 
-    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         """Their bytes, in this order."""
 
 
@@ -53,7 +53,7 @@ class FolderFiles:
     def names(self) -> Sequence[str]:
         return sorted(file.name for file in self._folder.glob("*.safetensors"))
 
-    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         for piece in pieces:
             if piece.file not in self._mapped:
                 with (self._folder / piece.file).open("rb") as opened:  # torch wants what it could write to
@@ -72,32 +72,32 @@ class StoreFiles:
     def names(self) -> Sequence[str]:
         """Of a small model there is one file, and no index."""
         index = DataFile(name=f"{self._asker}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
-        data_requests.ask(self._folder, self._asker, [index])
+        data_requests.request_files(self._folder, self._asker, [index])
         text = remote_files.wait(self._folder, index.name, FIELD).read_bytes()
         return sorted(set(json.loads(text)["weight_map"].values())) if text else [ALONE]
 
-    def read(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         batches = []
         for batch in _batches(pieces):
             self._batches += 1
             batches.append(DataFile(name=f"{self._asker}-{self._batches}", url=self.name, pieces=tuple(batch)))
         for number, file in enumerate(batches):
-            data_requests.ask(self._folder, self._asker, batches[number : number + AHEAD])
+            data_requests.request_files(self._folder, self._asker, batches[number : number + AHEAD])
             data = memoryview(bytearray(remote_files.wait(self._folder, file.name, FIELD).read_bytes()))
             for piece in file.pieces:
                 yield data[: piece.size_bytes]
                 data = data[piece.size_bytes :]
-        data_requests.ask(self._folder, self._asker, ())
+        data_requests.request_files(self._folder, self._asker, ())
 
     def _whole(self, name: str) -> Path:
         """A small file that stays."""
         file = DataFile(name=f"{self._asker}-{name}", url=f"{self.name}/{name}")
-        data_requests.ask(self._folder, file.name, [file])
+        data_requests.request_files(self._folder, file.name, [file])
         return remote_files.wait(self._folder, file.name, FIELD)
 
 
-def _batches(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    batch: list[Piece] = []
+def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
+    batch: list[ObjectRange] = []
     size_bytes = 0
     for piece in pieces:
         if batch and size_bytes + piece.size_bytes > BATCH_BYTES:
@@ -114,8 +114,10 @@ def headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
     names = files.names()
     if not names:
         raise ConfigurationError(f"{FIELD}: {files.name} holds no safetensors files; mount the folder")
-    lengths = [int.from_bytes(data, "little") for data in files.read([Piece(name, 0, LENGTH_BYTES) for name in names])]
+    lengths = [
+        int.from_bytes(data, "little") for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])
+    ]
     ends = [LENGTH_BYTES + length for length in lengths]
-    texts = files.read([Piece(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
+    texts = files.read([ObjectRange(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
     for name, end, text in zip(names, ends, texts, strict=True):
         yield name, end, json.loads(bytes(text))
