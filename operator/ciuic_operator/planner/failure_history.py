@@ -20,10 +20,10 @@ def prune_history(history: Sequence[FailureRecord]) -> tuple[FailureRecord, ...]
 
 
 def list_crash_loop_candidates(status: JobStatus) -> list[FailureRecord]:
-    """Return the counted failures since the last resume or setback, oldest first.
+    """Return the failures that count toward crash-loop detection, oldest first.
 
-    The user may have fixed the cause during a suspension. After a setback the job has to repeat steps before it can show
-    progress.
+    Counting starts over when the job is resumed, because the user may have fixed the cause. It also starts over when a
+    disruption forces the job back to an older step, because it has to repeat steps before it can show progress.
     """
     start = max(_find_last_setback(status.failure_history), default=0)
     return [

@@ -1,7 +1,6 @@
-"""What the pods' memory alone holds is brought to S3 before one of them goes while no rank runs. Pure; asked by the rules that
-would make it go, and by `directives`.
+"""Uploads the newest snapshot to S3 before a pod that holds one of its shards is deleted.
 
-Ranks that run write a last checkpoint themselves: `parting`.
+This applies only while no ranks are running. Running ranks write a final checkpoint when they are drained.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -23,11 +22,11 @@ from .selection import known_attempts, quarantined, sound_copies
 
 SAVED_AT_END_SECONDS = 300
 STALE_SECONDS = 60.0
-"""Uploads that fail for longer than this are said, and not waited for."""
+"""Uploads that have been failing for longer than this are reported, and pod replacement stops waiting for them."""
 
 
 def in_memory_alone(world: World) -> CheckpointId | None:
-    """The newest checkpoint of the lineage, where S3 has none as new."""
+    """Return the job's newest snapshot if it exists only in memory and still has to be uploaded to S3."""
     job, newest = world.job, world.job.status.last_checkpoint
     if newest is None or newest.tier != Tier.MEMORY or not job.has_store or job.status.rollback is not None:
         return None
@@ -35,14 +34,14 @@ def in_memory_alone(world: World) -> CheckpointId | None:
 
 
 def ending(world: World) -> Mapping[int, Agent]:
-    """By slot, agents of deleted pods that nothing has replaced yet: for as long as they are heard, their memory is there."""
+    """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
     gone = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.spec.nodes))
     last = (pod for pod in gone if world.newest[pod.slot] is pod and pod.uid in world.agents)
     return {pod.slot: agent for pod in last if (agent := world.agents[pod.uid]).fresh}
 
 
 def saveable(world: World) -> CheckpointId | None:
-    """The same, where every pod has its own part: what only a neighbour has of it, nobody uploads."""
+    """Return the newest memory-only snapshot if every pod can upload its own shard. Peer replicas are never uploaded."""
     newest, agents = in_memory_alone(world), {**ending(world), **world.heard}.values()
     if newest is None or len(agents) < world.job.spec.nodes:
         return None
@@ -53,21 +52,21 @@ def saveable(world: World) -> CheckpointId | None:
 
 
 def wanted(world: World, status: JobStatus) -> CheckpointId | None:
-    """What agents are told to bring to S3. `status` is the one to be persisted."""
+    """Return the snapshot that agents should upload to S3 now, given the status that is about to be persisted."""
     if in_memory_alone(world) in quarantined(status):
         return None
     if status.state is State.FAILED:
-        # Whoever applies the job again goes on from there, unless the model had gone wrong.
+        # A resubmitted job resumes from this snapshot, so it must not come from a diverged model.
         return saveable(world) if all(report.rollback is None for report in world.running) else None
     if status.state is State.SUSPENDING:
         return saveable(world) if not ranks_live(world) else None
-    # During a pause the attempt that failed is still the released one.
+    # During backoff, the failed attempt is still marked as started.
     stands = not status.ranks_started or status.backoff is not None
     return saveable(world) if stands and status.attempt > 0 and _may_go(world) else None
 
 
 def finish_seconds(status: JobStatus) -> int:
-    """How long agents may bring to S3 what is not there when the job ends. One that is complete has all there."""
+    """Return how long agents may keep uploading after the job finishes. Only a failed job needs extra time."""
     return SAVED_AT_END_SECONDS if status.state is State.FAILED else GRACE_SECONDS
 
 
@@ -76,18 +75,18 @@ def ranks_live(world: World) -> bool:
 
 
 def _may_go(world: World) -> bool:
-    """Whether some pod ends, is to leave its node, does not pass its checks, or has a GPU for which its node is rebooted."""
+    """Return whether any pod is terminating, has to leave its node, fails preflight or has a broken GPU."""
     return bool(ending(world) or to_leave(world)) or any(unusable(report) for report in world.reports.values())
 
 
 def to_leave(world: World) -> list[Pod]:
-    """Pods on nodes that the job keeps off, as their successors will, or that are about to go."""
+    """Return the pods whose nodes are excluded or about to be terminated."""
     nodes = {*world.job.keeps_off, *(name for name, node in world.nodes.items() if node.leaving)}
     return [pod for pod in world.current.values() if pod.node in nodes] if nodes else []
 
 
 def store_is_behind(world: World) -> bool:
-    """Whether S3 has no checkpoint, or an old one, and will not have a newer one soon."""
+    """Return whether the job uses checkpoints but S3 has none yet, or its uploads are slow or failing."""
     stale = any(
         one.type == ConditionKind.CHECKPOINT_STALE and one.status == "True" for one in world.job.status.conditions
     )
@@ -95,13 +94,13 @@ def store_is_behind(world: World) -> bool:
 
 
 def uploads_fail(world: World) -> bool:
-    """Slow ones bring a checkpoint there, too."""
+    """Return whether any pod's uploads keep failing. Slow uploads that still make progress do not count."""
     uploads = [report.upload for report in world.reports.values()]
     return any(one.failing_seconds > STALE_SECONDS and not one.progressing for one in uploads)
 
 
 def waited_seconds(world: World) -> float:
-    """For how long ranks have had to start."""
+    """Return how long the job has waited to start its ranks since its last state change or failure."""
     status = world.job.status
     failed_at = status.last_failure.at if status.last_failure is not None else None
     return min(
@@ -110,13 +109,13 @@ def waited_seconds(world: World) -> float:
 
 
 def tried_seconds(world: World) -> float:
-    """The same, as far as S3 has taken checkpoints meanwhile."""
+    """Return how long the job has waited to start its ranks, counting only since upload health last changed."""
     stale = (one for one in world.job.status.conditions if one.type == ConditionKind.CHECKPOINT_STALE)
     return min([waited_seconds(world), *(seconds_since(one.last_transition_time, world.now) for one in stale)])
 
 
 def is_lost_with(world: World, pods: Collection[Pod]) -> bool:
-    """Whether the job would have to go further back without them."""
+    """Return whether deleting these pods would force the job to restore an older checkpoint."""
     newest = in_memory_alone(world)
     if newest is None:
         return False
@@ -130,7 +129,7 @@ def is_lost_with(world: World, pods: Collection[Pod]) -> bool:
 
 
 def ending_pods(world: World) -> Plan | None:
-    """One that is drained while no rank runs has time to end, too. Its successor would have to go further back."""
+    """Delay the replacement of terminating pods while they upload a snapshot that would otherwise be lost."""
     slots = ending(world)
     if not slots:
         return None
@@ -139,24 +138,25 @@ def ending_pods(world: World) -> Plan | None:
 
 
 def saved_first(world: World, pods: Sequence[Pod]) -> Plan | None:
-    """What is waited for before `pods` go, with which something would be lost. None: it is not to be had."""
+    """Return a plan that waits for the snapshot upload before `pods` are deleted, or None if waiting cannot help."""
     status, newest = world.job.status, in_memory_alone(world)
     if uploads_fail(world):
         ruined = next((pod for pod in pods if is_ruined(world, pod)), None)
         if ruined is None:
             return None
         message = (
-            f"pod {ruined.name} can run no ranks, and S3 does not take checkpoint {newest}, of which it holds a part"
+            f"Pod {ruined.name} is unhealthy, but it holds a shard of checkpoint {newest} and uploads to S3 are failing."
+            " The pod will be replaced when the upload succeeds. Check that S3 is reachable."
         )
-        return waits(world, Reason.WAITING_FOR_STORE, f"{message}: it is replaced once S3 has that")
+        return waits(world, Reason.WAITING_FOR_STORE, message)
     if not world.reconnecting and (saveable(world) is None or tried_seconds(world) >= STARTING_SECONDS):
         return None
-    message = f"checkpoint {newest} is in the pods' memory alone: it is brought to S3 before pod {pods[0].name} goes"
+    message = f"Checkpoint {newest} exists only in memory. Uploading it to S3 before pod {pods[0].name} is replaced."
     return say(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
 
 
 def is_ruined(world: World, pod: Pod) -> bool:
-    """No rank can run there, as far as is known: a GPU is broken, the container does not start, or ranks got nowhere twice."""
+    """Return whether a pod has a broken GPU, a container that does not start, or two failures without progress."""
     status, agent = world.job.status, world.heard.get(pod.slot)
     if agent is None:
         return False

@@ -1,8 +1,8 @@
-"""The point an attempt starts from. Pure; used by the planner when every slot is ready.
+"""Selects the checkpoint that a new attempt restores.
 
-The newest step on the lineage for which the shards of every slot exist in its memory, in that of the next slot, or in S3, all
-of one identity. After the model's numbers went wrong, the newest that is not suspect, or else the oldest there is.
-Never silently step 0: when something was committed and nothing can be had, the job fails.
+This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or S3. A rollback
+uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed but none can
+be restored, the job fails instead of silently starting from step 0.
 """
 
 import enum
@@ -13,6 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, SkippedSamples
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
+from ciuic_operator.planner.messages import join_sentences
 
 
 class Verdict(enum.StrEnum):
@@ -23,7 +24,7 @@ class Verdict(enum.StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Choice:
-    """Exactly one of three: start (from `checkpoint`, or at 0 when it is None), wait, or give up."""
+    """The result of checkpoint selection: start, wait or fail. A start without `checkpoint` begins at step 0."""
 
     verdict: Verdict
     reason: Reason
@@ -32,7 +33,7 @@ class Choice:
 
 
 def known_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
-    """Links of the lineage from status and S3; status wins, as it is written first."""
+    """Merge the attempt records from the status and from S3. The status takes precedence because it is written first."""
     links = {link.attempt: link for link in (run.attempts if run else ())}
     for link in status.lineage:
         restored = CheckpointId(link.restored.step, link.restored.attempt) if link.restored else None
@@ -42,15 +43,15 @@ def known_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ..
 
 
 def as_skipped(skip: Skip) -> SkippedSamples:
-    """For the status, out of which `known_attempts` reads it back."""
+    """Convert a range of skipped samples from its wire format to its status format."""
     return SkippedSamples(first=skip.first, end=skip.end, rate_factor=skip.rate_factor)
 
 
 def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:
-    """Where a slot has its shards from: the nearest place that has them.
+    """Return the fastest source of a slot's checkpoint shards: local memory, a peer replica or S3.
 
-    A neighbour that this operator has not heard yet may have them. Told to look in S3 alone, where the checkpoint may never
-    have been, the slot would give it up.
+    A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only S3, and would report
+    a snapshot that was never uploaded as unrestorable.
     """
     if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
@@ -59,23 +60,25 @@ def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nod
 
 
 def quarantined(status: JobStatus) -> set[CheckpointId]:
-    """What could not be restored, wherever it lies."""
+    """Return the checkpoints that are quarantined because restoring them failed."""
     return {CheckpointId(bad.step, bad.attempt) for bad in status.quarantined}
 
 
 def sound_copies(status: JobStatus, reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
-    """What could be restored from the pods' memory alone."""
+    """Return the snapshots that are complete in the pods' memory and are not quarantined."""
     return in_memories(reports, nodes) - quarantined(status)
 
 
 def in_memories(reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
-    """Checkpoints of which every slot has its shards in its own memory, or in that of the next slot."""
+    """Return the snapshots for which every slot's shards exist in local memory or as a peer replica."""
     everywhere = _within_reach(reports, nodes, 0)
     for slot in range(1, nodes):
         if not everywhere:
             break
         own = reports.get(slot)
-        if own is None or not everywhere.issubset(own.local_checkpoints):  # nearly always it has them all
+        if own is None or not everywhere.issubset(
+            own.local_checkpoints
+        ):  # Usually all shards are local, so this is skipped.
             everywhere &= _within_reach(reports, nodes, slot)
     return everywhere
 
@@ -87,7 +90,10 @@ def _within_reach(reports: Mapping[int, Report], nodes: int, slot: int) -> set[C
 
 
 def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool) -> Choice:
-    """`reports` holds one report for each slot 0..nodes-1, all quiesced at the attempt that is to start."""
+    """Select the checkpoint to restore, or decide that the job must wait for S3 or fail.
+
+    `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
+    """
     run = reports[0].run
     store = run.store if run is not None else None
     attempts = known_attempts(status, run)
@@ -103,42 +109,45 @@ def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store:
 
     if has_store and store is not StoreState.OK:
         needed = committed.step if committed is not None and _counts(committed, status, attempts) else 0
-        if newest is not None and newest.step >= (needed if limit is None else min(needed, limit)):
+        if limit is not None:
+            needed = min(needed, limit)
+        if newest is not None and newest.step >= needed:
             return _start(newest, _where(newest, reports, nodes), refused=())
-        why = run.message if run is not None and run.message else "slot 0 has not reached it yet"
+        why = run.message if run is not None and run.message else "the agent in slot 0 has not connected to it yet"
         reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        return Choice(verdict=Verdict.WAIT, reason=reason, message=f"the checkpoint store is needed to go on: {why}")
+        message = join_sentences(f"Training cannot resume until checkpoint storage is available: {why}")
+        return Choice(verdict=Verdict.WAIT, reason=reason, message=message)
     newest = newest or next(reversed(mine), None)
     refused = run.refused if run is not None else ()
     if newest is not None:
         skipped = limit is None and committed is not None and committed.step > newest.step
-        remark = "a newer checkpoint had been committed and can not be used" if skipped else ""
+        remark = "A newer checkpoint was committed but cannot be used." if skipped else ""
         return _start(newest, _where(newest, reports, nodes), refused, remark)
     if (left := _given_up(manifests, status, attempts)) is not None:
-        return _start(left, "S3", refused, "the job had gone back behind it, and nothing older is left")
-    # Attempts are recorded in S3 with their first commit. That of a job which goes on may have been cut off in between;
-    # its status says what was committed.
+        return _start(left, "S3", refused, "The job had rolled back past this checkpoint, but no older one remains.")
+    # An attempt record in S3 tells a new job that checkpoints existed. A restarting job relies on its status instead, because
+    # it may have been interrupted between writing the record and committing the checkpoint.
     older = run is not None and bool(run.attempts) and status.parent is None
     if committed is not None or older or (run is not None and (run.refused or bad & {*run.manifests})):
         what = _what_was(status, run)
         details = _why_none(status, run)
         message = (
-            f"{what}, but none can be restored ({details}); bring them back and apply the job again,"
-            " or choose another checkpoint.run to start at step 0"
+            f"{what}, but no checkpoint can be restored ({details}). Recover the checkpoint files and recreate the job,"
+            " or choose another checkpoint.run to start from step 0."
         )
         return Choice(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
     if not has_store:
-        again = " again" if status.parent is not None else ""
-        message = f"the command is started{again}; what it goes on from is its own affair"
+        verb = "Restarting" if status.parent is not None else "Starting"
+        message = f"{verb} the custom script. The operator does not manage its checkpoints."
         return Choice(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
     if status.parent is not None:
-        message = "no checkpoint had got to S3 yet, and memory has none: the job starts at step 0 again"
+        message = "No checkpoint is available in S3 or in memory yet. Restarting from step 0."
         return Choice(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return Choice(verdict=Verdict.START, reason=Reason.FIRST_START, message="the run is new: ranks start at step 0")
+    return Choice(verdict=Verdict.START, reason=Reason.FIRST_START, message="Starting a new run from step 0.")
 
 
 def _counts(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
-    """The job may have gone back behind it."""
+    """Return whether a committed checkpoint is still on the lineage, which a rollback may have changed."""
     checkpoint = CheckpointId(committed.step, committed.attempt)
     return status.parent is not None and is_on_lineage(checkpoint, status.parent, attempts)
 
@@ -146,29 +155,29 @@ def _counts(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence
 def _given_up(
     manifests: Collection[CheckpointId], status: JobStatus, attempts: Sequence[Attempt]
 ) -> CheckpointId | None:
-    """Where nothing is left of what the job went back to: the oldest after it, which is the least suspect."""
+    """Return the oldest checkpoint that a rollback abandoned, as a last resort. It is the least likely to have diverged."""
     line = find_fork_steps(status.parent, attempts) if status.parent is not None else {}
     return min((checkpoint for checkpoint in manifests if checkpoint.attempt in line), default=None)
 
 
 def _what_was(status: JobStatus, run: RunState | None) -> str:
     if status.last_committed is not None:
-        return f"checkpoint {status.last_committed.step}.a{status.last_committed.attempt} was committed"
+        return f"Checkpoint {status.last_committed.step}.a{status.last_committed.attempt} was committed"
     if run is not None and run.attempts and not run.refused:
-        return f"attempt {run.attempts[-1].attempt} of this run wrote checkpoints"
-    return "the run has checkpoints"
+        return f"Attempt {run.attempts[-1].attempt} of this run wrote checkpoints"
+    return "The run has checkpoints"
 
 
 def _why_none(status: JobStatus, run: RunState | None) -> str:
     refused = list(run.refused) if run is not None else []
-    broken = [f"{q.step}.a{q.attempt} can not be read" for q in reversed(status.quarantined)]
+    broken = [f"{entry.step}.a{entry.attempt} cannot be read" for entry in reversed(status.quarantined)]
     if broken:
-        broken.append(f"the last of them: {status.quarantined[-1].message}")
-    return "; ".join([*broken, *refused]) or "the store has no usable one"
+        broken.append(f"last error: {status.quarantined[-1].message}")
+    return "; ".join([*broken, *refused]) or "S3 has no usable checkpoint"
 
 
 def _where(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> str:
-    """In words; S3 has all shards, and each slot takes those that it has not nearer."""
+    """Describe where a checkpoint is restored from. The source is "S3" if any slot has to download its shards."""
     tiers = {slot: tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.S3 in tiers.values():
         return "S3"
@@ -176,13 +185,11 @@ def _where(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) 
     if not beside:
         return Tier.MEMORY
     slots = f"slot {beside[0]}" if len(beside) == 1 else f"slots {', '.join(beside[:8])}"
-    return f"memory, that of {slots} from the neighbour's"
+    return f"memory, using peer replicas for {slots}"
 
 
 def _start(checkpoint: CheckpointId, where: str, refused: tuple[str, ...], remark: str = "") -> Choice:
-    message = f"ranks start from step {checkpoint.step} (checkpoint {checkpoint}, from {where})"
     if refused:
-        message += f"; passed over: {'; '.join(refused)}"
-    elif remark:
-        message += f"; {remark}"
+        remark = f"Skipped unusable checkpoints: {'; '.join(refused)}"
+    message = join_sentences(f"Resuming from step {checkpoint.step} (checkpoint {checkpoint}, from {where}).", remark)
     return Choice(verdict=Verdict.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint)

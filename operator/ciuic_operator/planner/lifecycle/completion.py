@@ -1,4 +1,4 @@
-"""Rules about the end of a job: deleted, finished, over its deadline, done. Pure."""
+"""Planner rules for jobs that succeed, exceed a deadline, have finished or are being deleted."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
@@ -12,21 +12,25 @@ from ciuic_operator.diagnosis.faults import Fault, faults, is_ending
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, unreachable_pods
 from ciuic_operator.planner.checkpoints.flush import finish_seconds
 from ciuic_operator.planner.checkpoints.selection import known_attempts
+from ciuic_operator.planner.messages import format_all_ranks, join_sentences
 from ciuic_operator.planner.recovery.failure_policy import restart
 from ciuic_operator.planner.recovery.hang import standstill
 
 FINISH_LIMIT_SECONDS = 30.0
-"""How long an agent may take to end after its job has ended, before its pod is deleted."""
+"""An agent has this long to exit after its job finishes. Then its pod is deleted."""
 
 
 def deleting(world: World) -> Plan:
-    """Children go by their ownerReferences; nothing of ours holds the job back."""
+    """Take no action for a job that is being deleted. Kubernetes garbage-collects its pods through owner references."""
     status = world.job.status
-    return Plan(reason=Reason.POD_DELETED, message="the job is being deleted", status=status, recheck_after=3600.0)
+    return Plan(reason=Reason.POD_DELETED, message="The job is being deleted.", status=status, recheck_after=3600.0)
 
 
 def finished(world: World) -> Plan:
-    """Agents end by directive, so that pods keep their logs; those that can not hear are deleted after a while."""
+    """Apply the pod cleanup policy and the TTL to a finished job.
+
+    Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout.
+    """
     job, status = world.job, world.job.status
     over = seconds_since(status.completion_time, world.now)
     ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
@@ -39,7 +43,7 @@ def finished(world: World) -> Plan:
         patience = FINISH_LIMIT_SECONDS + (finish_seconds(status) if _uploads(world, pod) else 0)
         lingers = clean is not CleanPodPolicy.NONE and not ended and over > patience
         if not pod.deleting and ((clean is CleanPodPolicy.ALL and ended) or lingers):
-            actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has ended"))
+            actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has finished"))
     living = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
     recheck = FINISH_LIMIT_SECONDS / 2 if living else 3600.0
     if ttl is not None:
@@ -48,7 +52,7 @@ def finished(world: World) -> Plan:
 
 
 def _uploads(world: World, pod: Pod) -> bool:
-    """As far as is known."""
+    """Return whether a pod may still be uploading. This is assumed while agents reconnect after an operator restart."""
     agent = world.agents.get(pod.uid)
     if agent is None or agent.heard_seconds_ago >= UNREACHABLE_SECONDS:
         return world.reconnecting
@@ -56,47 +60,51 @@ def _uploads(world: World, pod: Pod) -> bool:
 
 
 def past_deadline(world: World) -> Plan | None:
+    """Fail a job that has exceeded its active deadline or its startup deadline."""
     status, policy = world.job.status, world.job.spec.run_policy
     age = seconds_since(status.start_time, world.now)
     if policy.active_deadline_seconds is not None and age > policy.active_deadline_seconds:
-        message = f"the job ran for {int(age)} s, longer than runPolicy.activeDeadlineSeconds allows"
+        message = f"The job ran for {int(age)} s, which exceeds runPolicy.activeDeadlineSeconds."
         return fail(world, status, Reason.DEADLINE_EXCEEDED, message)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
     if limit is not None and status.state is State.PENDING and age > limit and not has_made_progress(status):
-        message = f"the pods were not ready after {int(age)} s: {status.message}"
+        summary = f"The pods were not ready after {int(age)} s, which exceeds runPolicy.startupDeadlineSeconds."
+        message = join_sentences(summary, status.message)
         return fail(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
     return None
 
 
 def succeeded(world: World) -> Plan | None:
-    """Complete only when the last checkpoint is safe: until then the pods that hold it stay."""
+    """Complete the job once training has finished and its final checkpoint is committed to S3."""
     status, reports = world.job.status, world.reports
     steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
     if 0 < steps <= _safe_step(world):
         found = faults(world)
         if (found and not any(fault.checkpoint for fault in found)) or standstill(world) or unreachable_pods(world):
-            # What is lost after that needs no restart, and who never ends, or is not heard, holds nothing that is needed.
-            return _complete(world, "the last step's checkpoint is in S3")
+            # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
+            return _complete(world, "Training finished and the final checkpoint is in S3.")
     if len(reports) < world.job.spec.nodes:
         return None
     if not steps and any(is_ending(world, pod) for pod in world.current.values()):
-        return None  # a script that is asked to end may do so with exit code 0, in the middle of its work
+        return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_ended_well(report, status.attempt, steps) for report in reports.values()):
         return None
     if not all(report.uploads_done for report in reports.values()):
-        message = "all ranks ended well; the last checkpoint is being uploaded"
+        message = "All ranks exited successfully. Uploading the final checkpoint."
         return say(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed < steps:
-        message = f"all ranks ended well after step {steps}, but the last checkpoint that got into S3 whole is of step {committed}"
+        message = (
+            f"All ranks exited successfully after step {steps}, but the last checkpoint in S3 is at step {committed}."
+        )
         fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
         return restart(world, status, fault)
-    return _complete(world, f"all {world.job.spec.world_size} ranks ended well")
+    return _complete(world, f"{format_all_ranks(world.job.spec.world_size)} exited successfully.")
 
 
 def _safe_step(world: World) -> int:
-    """Of the last commit, where it is this attempt's: an earlier one may have got further and been given up."""
+    """Return the step of the last committed checkpoint, or 0 if there is none or a rollback abandoned it."""
     committed, reports = world.job.status.last_committed, world.reports
     if committed is None:
         return 0
@@ -108,7 +116,7 @@ def _safe_step(world: World) -> int:
 def _complete(world: World, message: str) -> Plan:
     status = changed(settled(world, world.job.status), completion_time=timestamp(world.now))
     if status.last_committed is not None:
-        message += f"; the last checkpoint is step {status.last_committed.step}"
+        message += f" The last checkpoint is at step {status.last_committed.step}."
     return say(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
 
 

@@ -1,4 +1,4 @@
-"""What each agent is told, derived from the status that is being persisted. Pure; used by the planner."""
+"""Builds each agent's directive, which is its desired state, from the job status."""
 
 import hmac
 
@@ -20,8 +20,10 @@ from .suspend import STOP_SECONDS
 
 
 def directives(world: World, status: JobStatus) -> dict[str, Directive]:
-    """By pod UID, for the living pod of each slot, for spares, and for pods that end and have something to save. `status` is
-    the one to be persisted before these are sent."""
+    """Build the directives for active pods, spares and terminating pods that must upload a snapshot, keyed by pod UID.
+
+    `status` must be persisted before the directives are sent.
+    """
     first = world.reports.get(0)
     rendezvous = first.rendezvous if first is not None and first.attempt == status.attempt else None
     common = _common(world, status, rendezvous or "")
@@ -30,7 +32,7 @@ def directives(world: World, status: JobStatus) -> dict[str, Directive]:
         checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
     slots, reports, nodes = world.current, world.reports, world.job.spec.nodes
     if common.run and rendezvous is None:
-        # Slot 0 has not been heard since this operator started: nobody knows where to meet.
+        # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.
         slots = {
             slot: pod
             for slot, pod in slots.items()
@@ -58,12 +60,12 @@ def directives(world: World, status: JobStatus) -> dict[str, Directive]:
 
 
 def _claims(world: World, status: JobStatus) -> bool:
-    """Slot 0 alone does, for all."""
+    """Return whether the agent in slot 0 should record in S3 that this job owns the run."""
     return status.attempt > 0 and world.job.has_store
 
 
 def _neighbours(world: World) -> dict[int, tuple[Peer, ...]]:
-    """By slot, the living pods of its ring. As columns, since thousands of slots are gone through in each pass."""
+    """Return the peers of each slot in the heartbeat ring."""
     current, reports, nodes = world.current, world.reports, world.job.spec.nodes
     known = [
         Peer(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
@@ -71,12 +73,15 @@ def _neighbours(world: World) -> dict[int, tuple[Peer, ...]]:
         else None
         for slot in range(nodes)
     ]
-    beside = zip(*(known[away:] + known[:away] for away in distances(nodes)), strict=True) if nodes > 1 else [()]
+    if nodes == 1:
+        return {0: ()}
+    # Rotating the whole list is faster than a lookup per slot, which matters with thousands of slots.
+    beside = zip(*(known[away:] + known[:away] for away in distances(nodes)), strict=True)
     return {slot: tuple(filter(None, found)) if None in found else found for slot, found in enumerate(beside)}
 
 
 def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
-    """What is the same for all slots."""
+    """Build the part of the agent directive that is the same for all slots."""
     job = world.job
     checkpoint = job.spec.checkpoint
     first = world.reports.get(0)
@@ -84,6 +89,12 @@ def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
     over = status.state in TERMINAL
     suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
     finish = over and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
+    if suspending:
+        grace_period_seconds = STOP_SECONDS
+    elif finish:
+        grace_period_seconds = finish_seconds(status)
+    else:
+        grace_period_seconds = grace_seconds(job)
     return Directive(
         attempt=status.attempt,
         run=status.ranks_started and not over and not suspending,
@@ -93,7 +104,7 @@ def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
         lineage=known_attempts(status, run)[-32:],
         take_over=takeable(world, run.owner if run is not None else None),
         stop=status.ranks_started and (suspending or (over and not finish)),
-        grace_seconds=STOP_SECONDS if suspending else finish_seconds(status) if finish else grace_seconds(job),
+        grace_seconds=grace_period_seconds,
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
         if checkpoint
         else RetentionPolicy(),
@@ -109,7 +120,7 @@ def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
 
 
 def _token(world: World, attempt: int) -> str:
-    """The same from every operator of this installation, and nobody else can know it."""
+    """Derive the secret token with which an attempt's agents authenticate to each other. It survives operator restarts."""
     return hmac.new(world.secret, f"{world.job.uid}/{attempt}".encode(), "sha256").hexdigest()
 
 

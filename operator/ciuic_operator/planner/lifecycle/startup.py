@@ -1,4 +1,4 @@
-"""Rules that bring an attempt from its number to `run: true`, once its pods are there: first attempt, quiescence, restore. Pure."""
+"""Planner rules that start an attempt: assign its number, wait for old ranks to exit, select a checkpoint and start ranks."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import Resume
@@ -10,17 +10,18 @@ from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import fail, say, starting_state, waits
 from ciuic_operator.core.status import changed, with_link
 from ciuic_operator.planner.checkpoints.selection import Verdict, as_skipped, choose, known_attempts
+from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.preflight import unfit
 
 from .directives import lacks_takeover_annotation, takeable
 
 SOON_SECONDS = 1
-"""Never 0, which would take the pod out of the API server while its processes still hold their devices: a pod made for
-the same node would get those. Nobody waits for the old one to end."""
+"""This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod object
+immediately, and a replacement on the same node could be assigned GPUs that are still in use."""
 
 
 def first_attempt(world: World) -> Plan | None:
-    """Attempt 0 has no process. Its successor's number must be higher than any the run has seen."""
+    """Check that a new job may use its checkpoint run, and number its first attempt above all earlier ones of that run."""
     job, status = world.job, world.job.status
     if status.attempt > 0:
         return None
@@ -31,46 +32,51 @@ def first_attempt(world: World) -> Plan | None:
         return None
     run = agent.report.run
     if run.store is StoreState.UNREACHABLE:
-        return waits(world, Reason.WAITING_FOR_STORE, f"the checkpoint store does not answer: {run.message}")
+        return waits(
+            world, Reason.WAITING_FOR_STORE, join_sentences(f"Checkpoint storage is unreachable: {run.message}")
+        )
     if run.store is StoreState.REFUSED:
-        return waits(world, Reason.STORE_REFUSED, run.message)
+        return waits(world, Reason.STORE_REFUSED, join_sentences(run.message))
     refusal = _owned_by_other(world, run)
     if refusal is not None:
         return refusal
     if run.manifests or run.refused:
         if job.spec.checkpoint.resume is Resume.NEVER:
-            message = "checkpoint.resume is Never and the run has checkpoints; choose another checkpoint.run"
+            message = "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run."
             return fail(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
         training = job.spec.training
         if run.compatibility_key and training is not None:
             differs = difference(run.compatibility_key, contract(training))
             if differs:
-                message = f"the run's checkpoints do not fit this job: {differs}; choose another checkpoint.run"
+                message = (
+                    f"The run's checkpoints are incompatible with this job: {differs}. Choose another checkpoint.run."
+                )
                 return fail(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
     return _number_first(world, run)
 
 
 def _owned_by_other(world: World, run: RunState) -> Plan | None:
+    """Return a plan that waits if another job owns the checkpoint run and this job may not take it over."""
     owner = run.owner
     if owner is None or owner.uid == world.job.uid or takeable(world, owner):
         return None
     if lacks_takeover_annotation(world, owner):
         scope = "namespace" if owner.cluster == world.cluster else "cluster"
         message = (
-            f"the run belongs to job {owner.namespace}/{owner.name} in another {scope}; choose another checkpoint.run."
+            f"The run belongs to job {owner.namespace}/{owner.name} in another {scope}. Choose another checkpoint.run."
             f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
-            " This job's checkpoint.keep then applies to the existing checkpoints"
+            " This job's checkpoint.keep then applies to the existing checkpoints."
         )
         return waits(world, Reason.RUN_OWNED_BY_OTHER_CLUSTER, message)
     if world.owner_alive is None:
-        message = "looking whether the run's owner still lives"
+        message = "Checking whether the job that owns this checkpoint run still exists."
         status = world.job.status
         return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     message = (
-        f"the run {run_name} belongs to the living job {owner.namespace}/{owner.name}; choose another"
-        " checkpoint.run or delete that job; where this run is a copy of that one, delete OWNER.json in it"
+        f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}. Choose another"
+        " checkpoint.run or delete that job. If you copied this run from that job, delete OWNER.json in the copy."
     )
     return waits(world, Reason.RUN_OWNED, message)
 
@@ -83,11 +89,10 @@ def _number_first(world: World, run: RunState | None) -> Plan:
         wrote = [*(link.attempt for link in run.attempts), *(checkpoint.attempt for checkpoint in run.manifests)]
         seen += [run.owner.attempt if run.owner else 0, run.highest_attempt, *wrote]
         if run.manifests or run.refused:
-            # A record is written before an attempt's first manifest: the highest one is the tip of what was committed. Where
-            # somebody has copied or deleted a part of the run, what is there speaks for itself.
-            # Records alone are no parent: checkpoints that are gone would look like some that were never made.
+            # Manifests count as well as attempt records, because a partially copied run may lack some records.
+            # Records without manifests set no parent: deleted checkpoints would look as if they had never been written.
             parent = max(wrote, default=None)
-        # Ranks that train for a status without a number: somebody has removed it. Slot 0 looked before they committed this.
+        # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
         written = (report.upload.committed for report in world.reports.values())
         parent = max([one.attempt for one in written if one is not None], default=parent)
     status = changed(status, attempt=max([0, *seen]) + 1, parent=parent)
@@ -99,7 +104,7 @@ def _number_first(world: World, run: RunState | None) -> Plan:
         status,
         State.PENDING,
         Reason.WAITING_FOR_AGENTS,
-        f"attempt {status.attempt} is numbered",
+        f"Preparing attempt {status.attempt}.",
         urgent=True,
         recheck_after=0.0,
     )
@@ -113,10 +118,10 @@ def _as_link(link: Attempt) -> LineageLink:
 
 
 def quiescing(world: World) -> Plan | None:
-    """Every agent says that no rank of any attempt runs any more, and that its checks passed."""
+    """Wait until every agent reports that its old ranks have exited and its preflight checks have passed."""
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
-        message = "slot 0 looks up what the run holds"
+        message = "Waiting for the agent in slot 0 to scan S3 for existing checkpoints."
         return say(world, status, starting_state(status), Reason.WAITING_FOR_AGENTS, message, recheck_after=5.0)
     stuck = [
         pod
@@ -125,14 +130,15 @@ def quiescing(world: World) -> Plan | None:
     ]
     if stuck:
         actions = tuple(
-            DeletePod(name=pod.name, uid=pod.uid, grace_seconds=SOON_SECONDS, why="ranks remain") for pod in stuck
+            DeletePod(name=pod.name, uid=pod.uid, grace_seconds=SOON_SECONDS, why="its old ranks cannot be killed")
+            for pod in stuck
         )
-        message = f"processes of an older attempt can not be ended in pod {stuck[0].name}; it is replaced"
+        message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
         return say(world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0)
     late = [slot for slot, report in reports.items() if not _is_quiet(report, status.attempt)]
     if not late:
         return unfit(world)
-    message = f"attempt {status.attempt}: waiting for slot {late[0]} to end its old ranks and check its pod"
+    message = f"Waiting for slot {late[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
     return say(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
 
@@ -141,7 +147,7 @@ def _is_quiet(report: Report, attempt: int) -> bool:
 
 
 def release(world: World) -> Plan:
-    """All is quiet: choose where to start, write it down, and let go."""
+    """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks."""
     job, status, reports = world.job, world.job.status, world.reports
     run = reports[0].run
     if job.has_store and run is not None and run.store is StoreState.OK:
@@ -149,14 +155,16 @@ def release(world: World) -> Plan:
         if refusal is not None:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
-        message = "slot 0 looks up what the run holds now"
+        message = "Scanning S3 for the latest checkpoints."
         return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
     if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
         reason = Reason.STORE_REFUSED if run.store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        return waits(world, reason, f"the checkpoint store is needed to start: {run.message}")
+        return waits(
+            world, reason, join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
+        )
     if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
-        message = "slot 0 writes down that the run is this job's"
+        message = "Recording in S3 that this job owns the checkpoint run."
         return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     choice = choose(status, dict(reports), job.spec.nodes, job.has_store)
     if choice.verdict == Verdict.FAIL:
@@ -170,7 +178,8 @@ def release(world: World) -> Plan:
         status = changed(status, highest_step=0)
     elif restored is not None:
         status = changed(status, highest_step=min(status.highest_step, restored.step))
-    step = restored.step if restored else 0 if job.spec.training is not None else None
+    initial_step = 0 if job.spec.training is not None else None  # A custom script may never report steps.
+    step = restored.step if restored else initial_step
     status = changed(status, ranks_started=True, restored=restored, step=step)
     known = known_attempts(status, run)
     skips = [as_skipped(skip) for skip in collect_skips_since(choice.checkpoint, known)]
@@ -178,8 +187,8 @@ def release(world: World) -> Plan:
         skips += [status.rollback.skip] if status.rollback.skip is not None else []
         status = changed(status, rollback=None)
     if choice.checkpoint is not None:
-        # What attempts in between have made is beyond the step that this one starts from. Naming the one that made the
-        # checkpoint keeps the chain as short as the run's checkpoints are, however many attempts came to nothing.
+        # Linking directly to the attempt that wrote the checkpoint keeps the lineage short, however many attempts have
+        # failed since. Their work is discarded anyway.
         status = changed(status, parent=choice.checkpoint.attempt)
     if status.parent is not None:
         status = changed(status, lineage=tuple(_as_link(link) for link in trace_lineage(status.parent, known)))

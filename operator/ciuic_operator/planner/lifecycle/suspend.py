@@ -1,4 +1,4 @@
-"""Rules about runPolicy.suspend: stop gracefully with a last checkpoint, and go on later. Pure."""
+"""Planner rules that suspend a job after a final checkpoint and resume it later."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
@@ -11,19 +11,20 @@ from ciuic_operator.planner.recovery.drain import last_checkpoint
 from ciuic_operator.planner.recovery.rollback import goes_back, rollback_asked
 
 SUSPEND_LIMIT_SECONDS = 300.0
-"""How long a graceful stop may take, the upload of its last checkpoint included, before the pods go anyway."""
+"""Pods are deleted if a suspension, including the upload of the final checkpoint, takes longer than this."""
 UPLOAD_LIMIT_SECONDS = 3600.0
-"""The same while S3 takes the checkpoint, which may be hundreds of GB a pod."""
+"""This longer suspension timeout applies while the upload makes progress. A checkpoint can be hundreds of GB per pod."""
 STOP_SECONDS = int(SUSPEND_LIMIT_SECONDS / 2)
-"""Half of these, for the step that the ranks are in and the copy after it; the rest is for uploads."""
+"""Ranks get half of the suspension timeout to finish their step and take a snapshot. The rest is left for uploads."""
 
 
 def suspended(world: World) -> Plan:
+    """Suspend a job: stop its ranks, wait for the final checkpoint to be uploaded, then delete its pods."""
     status = world.job.status
     limit = UPLOAD_LIMIT_SECONDS if _is_uploading(world) else SUSPEND_LIMIT_SECONDS
     too_long = status.state is State.SUSPENDING and seconds_since(status.state_since, world.now) > limit
     if all(_is_gone(pod, world, too_long or status.state is State.SUSPENDED) for pod in world.pods):
-        message = "suspended; set runPolicy.suspend to false to go on"
+        message = "The job is suspended. Set runPolicy.suspend to false to resume it."
         return say(world, status, State.SUSPENDED, Reason.SUSPENDED, message, recheck_after=3600.0)
     asked = rollback_asked(world)
     if asked is not None and status.rollback is None:
@@ -37,25 +38,22 @@ def suspended(world: World) -> Plan:
     living = [pod for pod in world.pods if not pod.deleting]
     unsaved = saveable(world)
     actions: tuple[Action, ...] = ()
-    if (
-        ((stopped or not status.ranks_started) and unsaved is None and not world.reconnecting)
-        or too_long
-        or world.elsewhere
-    ):
-        # Agents that look for another operator are never told; their SIGTERM is the request to stop in good order.
+    is_saved = (stopped or not status.ranks_started) and unsaved is None and not world.reconnecting
+    if is_saved or too_long or world.elsewhere:
+        # Agents bound to another operator receive no directives. SIGTERM makes them stop gracefully instead.
         actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why="the job is suspended") for pod in living)
     return say(world, status, State.SUSPENDING, Reason.SUSPENDING, message, actions=actions, recheck_after=5.0)
 
 
 def _is_uploading(world: World) -> bool:
     if world.reconnecting:
-        return True  # perhaps: agents have not told a new operator yet
+        return True  # Assume so until the agents have reconnected.
     waits = any(report.upload.pending for report in world.reports.values())
     return waits and not ranks_live(world) and not any(_takes_nothing(report) for report in world.reports.values())
 
 
 def _takes_nothing(report: Report) -> bool:
-    """S3, of this pod, for so long that it is not waited for."""
+    """Return whether a pod's uploads have failed without progress for longer than the suspension timeout."""
     return report.upload.failing_seconds > SUSPEND_LIMIT_SECONDS and not report.upload.progressing
 
 
@@ -63,22 +61,22 @@ def _what_happens(world: World, stopped: bool, too_long: bool) -> str:
     live, newest = ranks_live(world) or world.reconnecting, in_memory_alone(world)
     if too_long and not stopped:
         waited = int(seconds_since(world.job.status.state_since, world.now))
-        return f"the last checkpoint was not in S3 within {waited} s: the pods go without it"
+        return f"The final checkpoint was not uploaded to S3 within {waited} s. Deleting the pods without it."
     if live and world.job.spec.checkpoint is None:
-        return "the ranks are asked to stop, then the pods go"
+        return "Stopping the ranks before deleting the pods."
     if live and world.job.status.ranks_started:
-        return "the ranks write a last checkpoint, it is uploaded, then the pods go"
+        return "Writing and uploading a final checkpoint before deleting the pods."
     if newest is not None and saveable(world) is None:
-        return f"no rank runs: the pods go, and with them checkpoint {newest}, of which a neighbour alone has a part"
+        return f"Deleting the pods. In-memory checkpoint {newest} will be lost because some shards exist only as peer replicas."
     if newest is not None:
-        return f"no rank runs: checkpoint {newest}, which is in the pods' memory alone, is uploaded, then the pods go"
-    return "no rank runs: the pods go" + (
-        "" if stopped or not world.job.status.ranks_started else " once all uploads have ended"
-    )
+        return f"Checkpoint {newest} exists only in memory. Uploading it to S3 before deleting the pods."
+    if stopped or not world.job.status.ranks_started:
+        return "No ranks are running. Deleting the pods."
+    return "No ranks are running. Waiting for uploads to finish before deleting the pods."
 
 
 def _is_gone(pod: Pod, world: World, too_long: bool) -> bool:
-    """Or as good as: nobody ends a pod whose node is lost, and nothing of it counts any more."""
+    """Return whether a terminating pod can be treated as deleted because its node is lost or the wait has timed out."""
     if not pod.deleting:
         return False
     node = world.nodes.get(pod.node) if pod.node is not None else None
@@ -87,12 +85,12 @@ def _is_gone(pod: Pod, world: World, too_long: bool) -> bool:
 
 
 def resumed(world: World) -> Plan:
-    """A new attempt: what was told to stop is never told to run again."""
+    """Resume a suspended job with a new attempt. An attempt that was stopped is never started again."""
     status = world.job.status
     if status.ranks_started and (waits := last_checkpoint(world)):
         return say(world, status, status.state, Reason.SUSPENDING, waits, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
     status = changed(status, start_time=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
-    message = f"goes on as attempt {status.attempt}" if status.attempt else "starts"
+    message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
     return say(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)

@@ -1,4 +1,4 @@
-"""The rule about specs that cannot run and that the API server could not refuse. Pure."""
+"""Reports spec errors that the API server's validation cannot detect."""
 
 from dataclasses import replace
 
@@ -12,10 +12,10 @@ from ciuic_operator.core.status import changed, set_condition, with_condition
 from ciuic_operator.pods.builder import memory_tier_problem
 
 NO_PATH = (
-    "spec.checkpoint.path is missing and training needs it to survive a restart; write for example"
+    "spec.checkpoint.path is required so that training can resume after a restart. Set it to an S3 URL, for example"
     " s3://my-bucket/deepseek-ckpts"
 )
-"""As the chart's admission policy says it, which may not be installed."""
+"""The operator checks for a missing checkpoint path itself, because the chart's admission policy may not be installed."""
 
 
 def impossible(world: World) -> Plan | None:
@@ -52,5 +52,6 @@ def _find_refusal(world: World) -> tuple[Reason, str] | None:
         problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
     if job.spec.training is not None:
         too_large = memory_estimate.too_large(job.spec.training.resolved(), job.spec.world_size)
-        problems = (*problems, (Reason.INVALID_SPEC, too_large)) if too_large is not None else problems
+        if too_large is not None:
+            problems = (*problems, (Reason.INVALID_SPEC, too_large))
     return next(iter(problems), None)

@@ -1,8 +1,7 @@
-"""When restarting ranks in place is not enough: the pod of a node on which they failed twice, which was lost with its pod,
-which has a broken GPU, which the others do not reach or whose checks fail, goes elsewhere. Pure.
+"""Excludes nodes from a job when restarting the ranks in place is not enough.
 
-Called by `failing` with a failure that is about to cost a restart, by `checking` and by `pods`. Where no other node is free
-the pod stays: to move it would cost its memory tier and help nobody.
+A node is excluded after two consecutive failures, a lost pod, a GPU fault, a network partition or a failed preflight check.
+If no other node is free, the pod stays, because replacing it would only discard its snapshots.
 """
 
 from collections.abc import Set
@@ -27,17 +26,17 @@ from ciuic_operator.diagnosis.heartbeats import SILENT_SECONDS, lost_pods, unrea
 
 FAILURES_ON_A_NODE = 2
 EXCLUDED_IMMEDIATELY = {
-    Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU was broken"),
-    Reason.NETWORK_PARTITION: (ExclusionReason.NETWORK_PARTITION, "its pod was cut off from the others"),
-    Reason.PREFLIGHT_FAILED: (ExclusionReason.PREFLIGHT_FAILED, "the checks of its pod failed"),
+    Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU failed"),
+    Reason.NETWORK_PARTITION: (ExclusionReason.NETWORK_PARTITION, "its pod was unreachable from other pods"),
+    Reason.PREFLIGHT_FAILED: (ExclusionReason.PREFLIGHT_FAILED, "preflight checks failed"),
 }
 """A restart on the same node cannot fix these faults, so their first occurrence excludes the node."""
 AVOIDED_SECONDS = 24 * 3600
-"""Failed ones, and those that are about to go."""
+"""A node stays excluded for this long after a failure."""
 FITS_NOWHERE_SECONDS = 10.0
-"""How long the scheduler may look for another node."""
+"""If a pod stays unschedulable for this long, nodes that were excluded for failures become eligible again."""
 TRIED_AGAIN_SECONDS = 600
-"""After no other node took the pod of one that no restart mends. Each try makes the pod anew."""
+"""If no other node could take a pod from a faulty node, the next try waits this long. Each try recreates the pod."""
 BLAMES_NODE = frozenset(
     {
         Reason.RANK_FAILED,
@@ -49,8 +48,8 @@ BLAMES_NODE = frozenset(
         Reason.POD_FAILED,
     }
 )
-"""What a bad node can cause. A signal or an eviction say nothing of where it happened, and a checkpoint that can not be restored
-only beside another one: it may be damaged."""
+"""A faulty node can cause these failures. Stop signals and evictions do not indicate a node problem. Restore failures are
+counted separately, because the checkpoint itself may be corrupt."""
 
 
 class NodeDecision(NamedTuple):
@@ -59,11 +58,11 @@ class NodeDecision(NamedTuple):
     status: JobStatus
     excluded: bool = False
     note: str = ""
-    """Text to append to the message of the fault."""
+    """This sentence is appended to the failure message to explain the node exclusion."""
 
 
 def looks_elsewhere(world: World) -> bool:
-    """Whether it matters which nodes are free: all of the cluster have to be looked at to know."""
+    """Return whether planning needs the list of free nodes, which requires a scan of the whole cluster."""
     job = world.job
     last = job.status.failure_history[-1] if job.status.failure_history else None
     failed = last is not None and seconds_since(last.at, world.now) <= job.watching.restarts.window_seconds
@@ -78,7 +77,7 @@ def looks_elsewhere(world: World) -> bool:
 def leaves_node(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
     """Decide whether a fault excludes its node, and record the exclusion in the status.
 
-    `status` has the fault as its newest entry in the ledger. Failures in a row on different nodes are the job's own.
+    The fault must be the newest entry in the failure history. Consecutive failures on different nodes exclude no node.
     """
     node, lost, broken = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
     known = next(
@@ -91,36 +90,36 @@ def leaves_node(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
     )
     if node is None or (known is not None and known.required):
         return NodeDecision(status)
-    if known is not None and not (
-        known.pod_lost or lost or (broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS)
-    ):
-        return NodeDecision(status)
+    if known is not None:
+        is_retry_due = broken and _avoided_seconds(world, known) >= TRIED_AGAIN_SECONDS
+        if not (known.pod_lost or lost or is_retry_due):
+            return NodeDecision(status)
     if fault.kind is FailureKind.OUT_OF_MEMORY:
         return NodeDecision(status)
     if not lost and not broken and not _is_suspect(world, status, node, fault.reason):
         return NodeDecision(status)
     if lost and any(agent.fresh and world.current[slot].node == node for slot, agent in world.heard.items()):
-        return NodeDecision(status)  # what else is there is heard: it is the pod, not its node
+        return NodeDecision(status)  # Another pod on the node still sends heartbeats, so the node is healthy.
     others = _others(world, node)
     if lost:
         return _exclude_lost_node(world, status, node, others)
     if not others - _kept_off(world, status):
         return NodeDecision(status)
     reason = ExclusionReason.REPEATED_FAILURES
-    why = f"{FAILURES_ON_A_NODE} failures in a row, {fault.reason} of attempt {status.attempt} the last"
-    told = f"; node {node} had the failure before it too: its pods go to another node"
+    why = f"{FAILURES_ON_A_NODE} consecutive failures, most recently {fault.reason} in attempt {status.attempt}"
+    told = f"The previous failure was also on node {node}, so its pods are moving to another node."
     if broken:
         reason, description = broken
-        why, told = f"{description} in attempt {status.attempt}", "; its pods go to another node"
+        why, told = f"{description} in attempt {status.attempt}", f"The pods on node {node} are moving to another node."
     if fault.reason is Reason.RESTORE_FAILED:
-        told = f"; node {node} could not restore the one before it either: both are tried again on another node"
+        told = f"Node {node} also failed to restore the previous checkpoint. Both will be retried on another node."
         status = _with_another_try(status, node)
     return NodeDecision(exclude_node(world, status, node, reason, why), excluded=True, note=told)
 
 
 def _exclude_lost_node(world: World, status: JobStatus, node: str, others: Set[str]) -> NodeDecision:
     """Exclude the node of a lost pod. Kubernetes still considers it ready and would schedule the replacement there."""
-    why, note = f"its pod of attempt {status.attempt} was lost", "; the new one goes to another node"
+    why, note = f"its pod was lost in attempt {status.attempt}", "The replacement pod will run on another node."
     required = True
     if not others - _kept_off(world, status):
         relaxed = _with_lost_nodes(status)
@@ -128,13 +127,13 @@ def _exclude_lost_node(world: World, status: JobStatus, node: str, others: Set[s
             status = relaxed  # A node that was lost earlier and has returned is the better choice.
         else:
             # No node is free, but one that runs other pods may still have capacity.
-            required, note = False, f"{note}, if one has room"
+            required, note = False, "The replacement pod will run on another node if one has capacity."
     status = exclude_node(world, status, node, ExclusionReason.POD_LOST, why, required=required)
     return NodeDecision(status, excluded=True, note=note)
 
 
 def _others(world: World, node: str) -> set[str]:
-    """Free nodes that could take its pods, and those of spares."""
+    """Return the free nodes and the nodes of healthy spares that could run the pods of `node`."""
     here = world.nodes.get(node)
     spares = {pod.node for pod in world.spares if not _is_unfit(world, pod)}
     free = (*world.free_nodes.values(), *(other for name, other in world.nodes.items() if name in spares))
@@ -167,18 +166,18 @@ def left_within(world: World, seconds: float, reason: ExclusionReason) -> list[s
 
 
 def _avoided_seconds(world: World, known: ExcludedNode) -> float:
-    """For how long the node has been avoided."""
+    """Return the number of seconds since a node was excluded."""
     return AVOIDED_SECONDS - (parse_time(known.until) - world.now).total_seconds()
 
 
 def _could_replace(other: Node, here: Node) -> bool:
-    """With the same devices, and no taint that `here` has not: one may say that `here` is broken."""
+    """Return whether a candidate node has the same device types as the current node and no additional taints."""
     devices = {one for one in here.likeness if ":" not in one}
     return devices <= {*other.likeness} <= {*here.likeness}
 
 
 def _with_lost_nodes(status: JobStatus) -> JobStatus:
-    """Free to be used again, after all others."""
+    """Allow nodes that were excluded for a lost pod to be used again as a last resort."""
     avoided = (one.model_copy(update={"required": one.required and not one.pod_lost}) for one in status.excluded_nodes)
     return changed(status, excluded_nodes=tuple(avoided))
 
@@ -188,6 +187,7 @@ def _kept_off(world: World, status: JobStatus) -> set[str]:
 
 
 def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
+    """Return whether enough consecutive recent failures happened on one node to exclude it."""
     window_seconds = world.job.watching.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else BLAMES_NODE
 
@@ -198,29 +198,28 @@ def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> b
         )
 
     last = [entry for entry in status.failure_history if blames(entry)][-FAILURES_ON_A_NODE:]
-    if reason is Reason.RESTORE_FAILED and not {entry.fingerprint for entry in last} <= _failed_there_alone(
-        status, node
-    ):
+    fingerprints = {entry.fingerprint for entry in last}
+    if reason is Reason.RESTORE_FAILED and not fingerprints <= _failed_there_alone(status, node):
         return False
     return len(last) == FAILURES_ON_A_NODE and all(entry.node == node for entry in last)
 
 
 def _failed_there_alone(status: JobStatus, node: str) -> set[str]:
-    """Fingerprints of the checkpoints that this node could not restore. What fails on a second one is damaged."""
+    """Return the fingerprints of restore failures seen only on this node. A checkpoint that fails on two is corrupt."""
     failures = [entry for entry in status.failure_history if entry.reason == Reason.RESTORE_FAILED]
     elsewhere = {entry.fingerprint for entry in failures if entry.node != node}
     return {entry.fingerprint for entry in failures} - elsewhere
 
 
 def _with_another_try(status: JobStatus, node: str) -> JobStatus:
-    """Without the quarantines that this node alone has caused."""
+    """Lift the quarantine of checkpoints that failed to restore only on this node."""
     alone = _failed_there_alone(status, node)
     kept = (bad for bad in status.quarantined if restore_fingerprint(CheckpointId(bad.step, bad.attempt)) not in alone)
     return changed(status, quarantined=tuple(kept))
 
 
 def fits_nowhere(world: World, pod: Pod) -> bool:
-    """Whether a pod waits in vain, of late for no other node than those that failures made it keep off."""
+    """Return whether a pod remains unschedulable while it avoids nodes that were excluded for failures."""
     waited = (world.now - pod.created_at).total_seconds() if pod.created_at is not None else 0.0
     failed = {one.node for one in world.job.status.excluded_nodes if one.required and not one.terminating}
     return (
@@ -229,7 +228,7 @@ def fits_nowhere(world: World, pod: Pod) -> bool:
 
 
 def last_choice(status: JobStatus) -> JobStatus:
-    """The nodes with failures may be used again, after all others."""
+    """Allow all nodes that were excluded for failures to be used again as a last resort."""
     return changed(
         status,
         excluded_nodes=tuple(one.model_copy(update={"required": one.terminating}) for one in status.excluded_nodes),
@@ -237,10 +236,10 @@ def last_choice(status: JobStatus) -> JobStatus:
 
 
 def with_avoided(world: World) -> JobStatus:
-    """The status with the nodes to keep off now: without those whose time is over, and with those that are about to go.
+    """Return the status with expired node exclusions removed and terminating nodes added.
 
-    Their taints alone do not keep off the pods of a job that tolerates all taints. A machine that comes back under the name
-    has none.
+    A termination taint is not enough, because a job may tolerate all taints. The exclusion ends when the taint or cordon is
+    removed, so a new machine with the same name can be used.
     """
     status = world.job.status
     leaving = {name for name, node in world.nodes.items() if node.leaving}
@@ -250,12 +249,17 @@ def with_avoided(world: World) -> JobStatus:
         for one in status.excluded_nodes
         if (one.node in stay_away if one.terminating else parse_time(one.until) > world.now)
     )
-    # A cordon alone ends no pod, and one that stays keeps its memory tier. Whoever ends the pod, too, wants the node empty.
+    # A pod on a cordoned node stays and keeps its snapshots. A cordon together with an eviction means a drain.
     pods = world.pods if stay_away else ()
     ended = {pod.node for pod in pods if pod.deleting or (pod.status_reason in EVICTIONS and pod.phase != "Failed")}
     until = timestamp(world.now + timedelta(seconds=AVOIDED_SECONDS))
     going = tuple(
-        ExcludedNode(node=name, reason=ExclusionReason.TERMINATING, message="it is about to go", until=until)
+        ExcludedNode(
+            node=name,
+            reason=ExclusionReason.TERMINATING,
+            message="the node is being drained or terminated",
+            until=until,
+        )
         for name in sorted((leaving | (stay_away & ended)) - {one.node for one in kept})
     )
     leaves = (*(one for one in kept if one.terminating), *going)[:MAX_TERMINATING_NODES]

@@ -1,7 +1,6 @@
-"""Spares: warm pods that wait for a slot. Which of them takes that of a lost pod, and how many there are. Pure.
+"""Maintains warm spare pods and promotes them to replace lost pods.
 
-A spare has pulled the image, imported what ranks import and passed its checks; it holds its node or devices all the
-while. `plan` adds to what it decided what keeps their number.
+A ready spare has pulled the image, imported the training libraries and passed preflight. It reserves its GPUs while it waits.
 """
 
 from dataclasses import replace
@@ -14,20 +13,21 @@ from ciuic_operator.core.model import Action, CreatePod, DeletePod, GiveSlot, Pl
 from ciuic_operator.core.plan_builders import Notice, say, starting_state
 from ciuic_operator.core.status import changed, held
 from ciuic_operator.diagnosis.faults import unusable
+from ciuic_operator.planner.messages import join_sentences
 
 from .pods import SOMEBODY_ACTS, age_seconds, outdated, what_it_waits_for
 
 AGAIN_SECONDS = 60.0
-"""A spare that ended sooner after it was made is not followed by another at once."""
+"""A terminated spare is not replaced until this long after its creation, to avoid a tight loop."""
 SCALING_SECONDS = 60.0
-"""An autoscaler brings a node for a pod that fits on none. Sooner nobody is told of that."""
+"""An unschedulable spare is reported only after this long, so that an autoscaler has time to add a node."""
 
 
 def takes_over(world: World) -> Plan | None:
-    """Nobody waits for a node, an image or imports where a spare has all that. Slots that are left get new pods."""
+    """Assign spare pods to slots whose pod is missing or unscheduled."""
     status, current = world.job.status, world.current
     missing = [slot for slot in range(world.job.spec.nodes) if slot not in current]
-    # A spare may have got the very node that the pod of a slot waits for. That pod is then one too many.
+    # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
     homeless = [slot for slot, pod in current.items() if pod.node is None]
     pairs = zip((*missing, *homeless), _usable(world), strict=False)
     given = [(slot, pod) for slot, pod in pairs if slot in missing or pod.node is not None]
@@ -39,7 +39,7 @@ def takes_over(world: World) -> Plan | None:
         for index, (slot, pod) in enumerate(given)
     )
     status = changed(status, next_incarnation=first + len(given))
-    message = "; ".join(f"spare pod {pod.name} takes slot {slot}" for slot, pod in given[:4])
+    message = " ".join(f"Promoted spare pod {pod.name} to slot {slot}." for slot, pod in given[:4])
     return say(
         world,
         status,
@@ -53,7 +53,7 @@ def takes_over(world: World) -> Plan | None:
 
 
 def kept(world: World, decided: Plan) -> Plan:
-    """As many as are wanted, once every slot has what it needs: a spare must not take the node of a rank."""
+    """Create or delete spares to match the spec. This waits until the ranks have started, so that ranks get nodes first."""
     status, wanted = decided.status, world.job.watching.spares
     if not (wanted or world.spares or status.spares):
         return decided
@@ -64,12 +64,14 @@ def kept(world: World, decided: Plan) -> Plan:
         return replace(decided, status=status)
     good = [pod for pod in world.spares if not _is_useless(world, pod)]
     go = [pod for pod in world.spares if pod not in good[:wanted]]
-    actions: list[Action] = [DeletePod(name=pod.name, uid=pod.uid, why="no such spare is wanted") for pod in go]
+    actions: list[Action] = [
+        DeletePod(name=pod.name, uid=pod.uid, why="the spare is unusable or no longer needed") for pod in go
+    ]
     missing = 0 if world.refused or _ended_early(world) else max(0, wanted - len(good))
     if missing:
         first = status.next_incarnation
         actions += [CreatePod(slot=SPARE, incarnation=first + index) for index in range(missing)]
-        actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has ended") for pod in outdated(world)]
+        actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has terminated") for pod in outdated(world)]
         status = changed(status, next_incarnation=first + missing)
     return replace(decided, status=status, actions=(*decided.actions, *actions))
 
@@ -79,11 +81,11 @@ def trouble(world: World, status: JobStatus) -> Notice:
     if status.state in INACTIVE_STATES:
         return Notice()
     if len(world.spares) < world.job.watching.spares and world.refused:
-        return Notice(f"a spare pod can not be created: {world.refused}")
+        return Notice(join_sentences(f"Cannot create a spare pod: {world.refused}"))
     pod = next((pod for pod in world.spares if _trouble(world, pod)), None)
     if pod is None:
         return Notice()
-    message = f"of the spares, {_trouble(world, pod)}"
+    message = join_sentences(f"A spare is not ready: {_trouble(world, pod)}")
     if not pod.unschedulable:
         return Notice(message)
     # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
@@ -101,11 +103,11 @@ def _trouble(world: World, pod: Pod) -> str:
         scales = reason is Reason.UNSCHEDULABLE and age_seconds(world, pod) < SCALING_SECONDS
         return message if reason in SOMEBODY_ACTS and not scales else ""
     why = unusable(agent.report)
-    return f"pod {pod.name} can not be used: {why}" if why else ""
+    return f"pod {pod.name} cannot be used: {why}" if why else ""
 
 
 def _usable(world: World) -> list[Pod]:
-    """The readiest first. One that has found no node yet is as good as a new pod, and would compete with it."""
+    """List the spares that can be promoted, ready ones first. An unscheduled spare is included: it is as good as a new pod."""
 
     def serves(pod: Pod) -> bool:
         agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
@@ -123,7 +125,7 @@ def _is_ready(world: World, pod: Pod) -> bool:
 
 
 def _is_useless(world: World, pod: Pod) -> bool:
-    """It sits where no rank is to run or soon can, or its agent looks for another installation of the operator."""
+    """Return whether a spare is on an excluded or terminating node, or is bound to another operator installation."""
     node = world.nodes.get(pod.node or "")
     leaves = pod.node in world.job.keeps_off or (node is not None and bool(node.leaving))
     return leaves or (pod.hub != world.hub and pod.uid not in world.agents)

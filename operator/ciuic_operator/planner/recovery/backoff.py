@@ -16,6 +16,7 @@ from ciuic_operator.core.model import Fleet, Job, Plan, World
 from ciuic_operator.core.plan_builders import say
 from ciuic_operator.core.status import changed, has_made_progress, parse_time, seconds_since, timestamp
 from ciuic_operator.diagnosis.faults import JUDGED, Fault
+from ciuic_operator.planner.messages import join_sentences
 
 FAILED_JOBS = 5
 FAILED_SHARE = 0.1
@@ -28,9 +29,9 @@ LONGEST_PAUSE_SECONDS = 900
 
 
 def paused(world: World, fault: Fault) -> Plan | None:
-    """None when the restart may go on: nothing speaks against it, the pause is over, or somebody asks for it.
+    """Return a plan that delays the restart, or None if no backoff applies, it has expired or the user requested a restart.
 
-    A disruption is not the failure that came again, and what its pod has in memory is saved once no attempt runs.
+    A disruption such as an eviction ends crash-loop backoff, so that the terminating pod can upload its snapshot.
     """
     pause = world.job.status.backoff
     if pause is not None and pause.repeated_failure and not fault.counted:
@@ -40,11 +41,11 @@ def paused(world: World, fault: Fault) -> Plan | None:
 
 
 def before_last_try(world: World, fault: Fault) -> Plan | None:
-    """What the job needs may be away for seconds, as a volume is that is mounted anew: three quick tries would all miss it."""
-    if world.job.status.backoff is not None:  # it is over
+    """Back off before the last attempt of a crash loop, so that a short outage such as a remount does not fail the job."""
+    if world.job.status.backoff is not None:  # The backoff has already expired.
         return None
     return _waits(
-        world, fault, _pause(world, PAUSE_SECONDS, "the same failure came twice without progress", again=True)
+        world, fault, _pause(world, PAUSE_SECONDS, "the same failure occurred twice without progress", again=True)
     )
 
 
@@ -54,12 +55,12 @@ def _waits(world: World, fault: Fault, pause: RestartBackoff) -> Plan | None:
     if asked or not job.watchdog:
         return None
     left, new = (parse_time(pause.until) - world.now).total_seconds(), status.backoff is None
-    if not 0 < left <= LONGEST_PAUSE_SECONDS:  # no pause is longer: the clock was put back since it began
+    if not 0 < left <= LONGEST_PAUSE_SECONDS:  # A longer wait means that the clock was set back.
         return None
-    why = f"{pause.message}: the restart waits until {pause.until}"
-    reason, message = Reason.CORRELATED_FAILURE, f"{why}; {fault.message}"
+    why = f"The restart is delayed until {pause.until} because {pause.message}."
+    reason, message = Reason.CORRELATED_FAILURE, join_sentences(why, fault.message)
     if pause.repeated_failure:
-        reason, message = fault.reason, f"{fault.message}; {why}"
+        reason, message = fault.reason, join_sentences(fault.message, why)
     status = changed(status, backoff=pause)
     return say(world, status, State.RESTARTING, reason, message, urgent=new, warning=True, recheck_after=left)
 
@@ -153,7 +154,7 @@ def _begun(world: World, fault: Fault) -> RestartBackoff | None:
             why = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
         return _pause(world, min(seconds, _remaining_backoff_seconds(world)), why, free=True)
     if fault.nodes > 1 and before and world.max_correlated_backoff_seconds:
-        why = f"{fault.nodes} nodes of the job failed at once, and not for the first time"
+        why = f"{fault.nodes} nodes of the job failed at the same time again"
         return _pause(world, min(seconds, world.max_correlated_backoff_seconds), why)
     return None
 

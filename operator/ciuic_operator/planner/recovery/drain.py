@@ -1,8 +1,7 @@
-"""Pods that have to go, and use the time they have left for a checkpoint. Pure; `leaving` is a rule, `last_checkpoint` is asked
-by `failing` and `suspending`.
+"""Drains pods from terminating nodes and uses their grace period to write a final checkpoint.
 
-A pod that is asked to end asks its ranks to stop. They agree on it with all others after the next step, and every rank writes
-a last checkpoint, which is uploaded. Who kills the others at once instead goes back to the checkpoint before.
+A terminating pod signals its ranks. All ranks of the job then stop after the same step and write a checkpoint. Restarting them
+immediately would lose the steps since the previous checkpoint.
 """
 
 from ciuic_api.reasons import Reason
@@ -13,14 +12,15 @@ from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import say
 from ciuic_operator.diagnosis.faults import EVICTIONS, is_ending
 from ciuic_operator.planner.checkpoints.flush import in_memory_alone
+from ciuic_operator.planner.messages import format_count
 from ciuic_operator.pods.builder import grace_seconds
 
 TOO_EARLY = (Phase.INIT, Phase.RESTORE)
-"""Phases of ranks that have nothing to save yet."""
+"""Ranks in these phases have no training state to save yet."""
 
 
 def leaving(world: World) -> Plan | None:
-    """Whoever takes a node away soon may do so without a word to its pods. Before ranks run, it is one to keep off like others."""
+    """Gracefully delete pods on nodes with a termination taint, because such a node may shut down without evicting them."""
     status = world.job.status
     if not world.job.ends_living_ranks(Judgement.NODE_TERMINATION):
         return None
@@ -29,18 +29,19 @@ def leaving(world: World) -> Plan | None:
     if not going:
         return None
     if in_memory_alone(world) is not None and _starts(world):
-        return None  # ranks that have not got what is in memory yet would save nothing
+        return None  # The ranks must restore the snapshot before they can write a final checkpoint.
     pod, taint = going[0]
-    others = f" and {len(going) - 1} others" if len(going) > 1 else ""
-    message = f"node {pod.node} is about to go (taint {taint}): pod {pod.name}{others} leaves it with a last checkpoint"
+    others = f" and {format_count(len(going) - 1, 'other pod')}" if len(going) > 1 else ""
+    message = f"Node {pod.node} is about to be terminated (taint {taint}). Draining pod {pod.name}{others} with a final checkpoint."
     actions = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, why=f"its node is about to go (taint {taint})") for pod, taint in going
+        DeletePod(name=pod.name, uid=pod.uid, why=f"its node is about to be terminated (taint {taint})")
+        for pod, taint in going
     )
     return say(world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0)
 
 
 def _starts(world: World) -> bool:
-    """No rank of this attempt has made a step, as far as is known."""
+    """Return whether any rank may still be initializing, restoring or compiling."""
     reports = world.reports.values()
     return (
         world.reconnecting
@@ -50,7 +51,7 @@ def _starts(world: World) -> bool:
 
 
 def last_checkpoint(world: World) -> str:
-    """What the next attempt is to wait for; empty when nothing more can come of it."""
+    """Return a status message if the restart should wait for a final checkpoint, or an empty string if it can proceed."""
     job, status = world.job, world.job.status
     if not job.has_store:
         return ""
@@ -65,7 +66,7 @@ def last_checkpoint(world: World) -> str:
     agents = {**ending, **world.heard}
     ranks = [rank for agent in agents.values() for rank in agent.report.ranks]
     if not ending and len(world.heard) == job.spec.nodes:
-        return ""  # all pods stay, and with them what is in memory
+        return ""  # No pod is terminating, so no snapshot is at risk.
     for agent in agents.values():
         report = agent.report
         if not agent.fresh or report.attempt != status.attempt or report.failure is not None or not report.ranks:
@@ -77,17 +78,17 @@ def last_checkpoint(world: World) -> str:
         if not well or since > grace:
             return ""
     if _reconnects(world):
-        return "a pod has to go: whether ranks write a last checkpoint is known once all agents have connected again"
+        return "A pod is terminating. Waiting for all agents to reconnect in case the ranks are writing a final checkpoint."
     stopped = all(rank.exit_code == STOPPED_EXIT_CODE for rank in ranks)
     if len(agents) < job.spec.nodes and not stopped:
-        return ""  # who is gone takes no part in what the others would write
+        return ""  # The checkpoint cannot be completed without the missing pod.
     if stopped and all(agent.report.uploads_done for agent in agents.values()):
         return ""
-    return "a pod has to go: all ranks stop after the same step and write a last checkpoint"
+    return "A pod is terminating. All ranks are stopping after the same step to write a final checkpoint."
 
 
 def _reconnects(world: World) -> bool:
-    """`World.reconnecting` looks at living pods alone. One that ends may not have told a new operator yet, either."""
+    """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
     newest = (pod for slot, pod in world.newest.items() if slot in range(world.job.spec.nodes))
     return world.hub_started_seconds_ago < RECONNECT_SECONDS and any(
         pod.phase == "Running" and pod.uid not in world.agents for pod in newest

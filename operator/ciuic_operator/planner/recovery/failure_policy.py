@@ -1,4 +1,4 @@
-"""The rule about faults of the released attempt: restart, within budgets, or stop with a reason. Pure."""
+"""Decides whether a failure restarts the job or fails it, based on the restart limit and crash-loop detection."""
 
 from collections.abc import Set
 from dataclasses import replace
@@ -24,6 +24,7 @@ from ciuic_operator.core.status import changed, has_made_progress, seconds_since
 from ciuic_operator.diagnosis.faults import Fault, faults
 from ciuic_operator.diagnosis.heartbeats import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
 from ciuic_operator.planner.failure_history import list_crash_loop_candidates, prune_history
+from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import leaves_node
 
 from .backoff import before_last_try, is_correlated, paused, record_correlated_failure
@@ -31,33 +32,37 @@ from .drain import last_checkpoint
 
 CRASH_LOOP_FAILURES = 3
 LASTS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
-"""What has been waited for already, needs somebody, or is the model's own: a pause before the next try changes nothing."""
+"""These failures get no crash-loop backoff, because waiting does not fix a hang, a broken GPU or a diverged model."""
 PROVEN_SECONDS = 600
-"""Ranks that have run for so long on end may have got somewhere, whether or not they tell."""
+"""A job that runs continuously for this long is assumed to have made progress, even if it reports no steps."""
 SETTLE_SECONDS = 5.0
-"""How long a failure is looked at before it is blamed on a rank whose peers are not heard of."""
+"""After a rank fails, the operator waits up to this long for reports from other pods that may reveal the root cause."""
 MISSED_SECONDS = 1.0
-"""Of silence towards the operator and a neighbour alike: more than a late report."""
+"""A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
 OF_A_POD = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
 
 
 def failed(world: World) -> Plan | None:
-    """A fault ends the attempt everywhere: under ZeRO-3 every rank holds a piece of the state."""
+    """Restart all ranks when any rank or pod fails. With ZeRO-3, every rank holds a shard of the training state."""
     status = world.job.status
     found = faults(world)
-    of_ranks = bool(found) and all(fault.rank is not None for fault in found)
+    if not found:
+        return None
+    of_ranks = all(fault.rank is not None for fault in found)
     if of_ranks and (silent := lost_pods(world, SILENT_SECONDS)):
         return restart(world, status, lost_at_once(silent))
     if of_ranks and _is_unclear(world, found):
         return keep_state(world)
-    if found and (message := last_checkpoint(world)):
+    if message := last_checkpoint(world):
         return say(world, status, status.state, Reason.DRAINING, message, recheck_after=1.0)
-    return restart(world, status, _dated(world, found)) if found else None
+    return restart(world, status, _dated(world, found))
 
 
 def _is_unclear(world: World, found: list[Fault]) -> bool:
-    """Ranks fail when something happens to their peers: while one's agent is silent of late, or ranks were asked to stop
-    and nobody has said why, the cause is about to be known."""
+    """Return whether to wait briefly for the root cause of a rank failure.
+
+    Ranks also fail when a peer is lost or evicted. A missed heartbeat or an unexplained stop signal suggests such a cause.
+    """
     if lost_pods(world, MISSED_SECONDS):
         return True
     failed_ago = max(fault.seconds_ago for fault in found)
@@ -82,44 +87,45 @@ def _is_unclear(world: World, found: list[Fault]) -> bool:
 
 
 def asked(world: World) -> Plan | None:
-    """A restart by hand, also without watchdog. Of a job whose ranks do not run nothing is restarted for it."""
+    """Restart the ranks when the user requests it, even if the watchdog is disabled."""
     status, wanted = world.job.status, world.job.restart_asked
     if not wanted or wanted == status.handled_restart_request:
         return None
-    message = f"a restart was asked for ({wanted})"
-    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, message=message, fingerprint="asked")
+    message = f"A manual restart was requested ({wanted})."
+    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, message=message, fingerprint="requested")
     return _anew(world, _noted(world, status, fault), fault)
 
 
 def given_up(world: World, fault: Fault, message: str) -> Plan:
-    """The end of the job: a restart would only repeat it."""
-    return fail(world, _noted(world, world.job.status, fault), fault.reason, message)
+    """Record a non-retryable fault and fail the job."""
+    return fail(world, _noted(world, world.job.status, fault), fault.reason, join_sentences(message))
 
 
 def _dated(world: World, found: list[Fault]) -> Fault:
-    """The cause, at the moment at which the first of the faults happened: the attempt got no further than that."""
+    """Return the most likely root cause among the faults, dated to the earliest of them, when training stopped."""
     cause = replace(found[0], seconds_ago=max(fault.seconds_ago for fault in found))
     if cause.reason is Reason.RESTORE_FAILED and len({one.node for one in found if one.reason is cause.reason}) > 1:
-        cause = replace(cause, node=None)  # the checkpoint is damaged, and no node's memory
+        cause = replace(cause, node=None)  # Several nodes failed to restore it, so the checkpoint itself is corrupt.
     return at_once(cause, {fault.node for fault in found if fault.reason in OF_A_POD})
 
 
 def at_once(cause: Fault, nodes: Set[str | None]) -> Fault:
-    """Ranks fail because others do. Pods do not: when those of several nodes are lost at once, no node is to blame."""
+    """Attribute a fault to no single node if pods on several nodes failed at the same time."""
     if len(nodes) < 2:
         return cause
-    return replace(cause, node=None, nodes=len(nodes), message=f"{cause.message}; {len(nodes)} nodes failed at once")
+    message = join_sentences(cause.message, f"{len(nodes)} nodes failed at the same time.")
+    return replace(cause, node=None, nodes=len(nodes), message=message)
 
 
 def lost_at_once(silent: tuple[Lost, ...]) -> Fault:
-    """Of pods that nobody hears."""
+    """Build the fault for pods whose heartbeats reach neither the operator nor their peers."""
     pod, seconds = silent[0].pod, silent[0].seconds
-    where = f"pod {pod.name} (slot {pod.slot}, node {pod.node or 'none'})"
+    where = f"Pod {pod.name} (slot {pod.slot}, node {pod.node or 'none'})"
     cause = Fault(
         reason=Reason.POD_LOST,
         slot=pod.slot,
         node=pod.node,
-        message=f"{where} was heard neither by the operator nor by its neighbours for {int(seconds)} s",
+        message=f"{where} has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
         fingerprint=str(Reason.POD_LOST),
         seconds_ago=seconds,
         known_seconds_ago=max(0.0, seconds - LOST_SECONDS),
@@ -128,22 +134,26 @@ def lost_at_once(silent: tuple[Lost, ...]) -> Fault:
 
 
 def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
-    """The next attempt, now or later, or the end of the job: without watchdog, in a crash loop, over the budget."""
+    """Record a fault and restart the job, after a backoff if one applies.
+
+    The job fails instead if the watchdog is disabled, the job is in a crash loop or it has exceeded its restart limit.
+    """
     job = world.job
     if (waits := paused(world, fault)) is not None:
         return waits
-    if job.status.backoff is not None:  # what it waited for is no time in which nobody knew
+    if job.status.backoff is not None:  # Backoff must not count as detection time.
         waited = seconds_since(job.status.backoff.since, world.now)
-        since = fault.seconds_ago or waited  # what only Kubernetes says of a pod has no time of its own
+        since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
         fault = replace(fault, seconds_ago=since, known_seconds_ago=max(fault.known_seconds_ago, waited))
     fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, backoff=None)
     if fault.free:
         status = record_correlated_failure(world, status)
     status = _noted(world, status, fault)
     if not job.watchdog:
-        message = (
-            f"{fault.message}; the watchdog is off: delete the job and apply it again, with the label"
-            ' ciuic.io/watchdog: "true" to have it restarted by itself'
+        message = join_sentences(
+            fault.message,
+            "The job is not restarted because the watchdog is disabled. To enable automatic restarts, delete the job and"
+            ' apply it again with the label ciuic.io/watchdog: "true".',
         )
         return fail(world, status, Reason.WATCHDOG_OFF, message)
     if (end := hopeless(world, status, fault)) is not None:
@@ -152,20 +162,20 @@ def restart(world: World, status: JobStatus, fault: Fault) -> Plan:
         return waits
     status, excluded, note = leaves_node(world, status, fault)
     if excluded and status.last_failure is not None:
-        fault = replace(fault, message=fault.message + note)
+        fault = replace(fault, message=join_sentences(fault.message, note))
         status = changed(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
     return _anew(world, status, fault)
 
 
 def hopeless(world: World, status: JobStatus, fault: Fault) -> Plan | None:
-    """The end of a job that fails in a loop or too often; `fault` is the newest in the ledger of `status`."""
+    """Fail a job that is in a crash loop or over its restart limit. `status` must already have `fault` recorded."""
     if loop := _crash_loop(world, status):
-        return fail(world, status, Reason.CRASH_LOOP, f"{loop}: {fault.message}")
+        return fail(world, status, Reason.CRASH_LOOP, join_sentences(f"The job failed {loop}.", fault.message))
     restarts = world.job.watching.restarts
     if fault.counted and status.budget is not None and status.budget.used > restarts.max:
-        message = (
-            f"more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s:"
-            f" {fault.message}"
+        message = join_sentences(
+            f"The job needed more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s.",
+            fault.message,
         )
         return fail(world, status, Reason.RESTART_LIMIT_EXCEEDED, message)
     return None
@@ -173,17 +183,29 @@ def hopeless(world: World, status: JobStatus, fault: Fault) -> Plan | None:
 
 def _anew(world: World, status: JobStatus, fault: Fault) -> Plan:
     counts = status.restarts
-    kind = "disruption" if not fault.counted else "hardware" if fault.reason in HARDWARE_REASONS else "software"
+    if not fault.counted:
+        kind = "disruption"
+    elif fault.reason in HARDWARE_REASONS:
+        kind = "hardware"
+    else:
+        kind = "software"
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
     status = changed(next_attempt(world, status), restarts=counts.model_copy(update=updates))
     plan = say(
-        world, status, State.RESTARTING, fault.reason, fault.message, urgent=True, warning=True, recheck_after=0.0
+        world,
+        status,
+        State.RESTARTING,
+        fault.reason,
+        join_sentences(fault.message),
+        urgent=True,
+        warning=True,
+        recheck_after=0.0,
     )
     return replace(plan, status=changed(plan.status, announces_restart=True))
 
 
 def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
-    """The status with the failure in its ledger, and counted where it counts."""
+    """Add a fault to the failure history and, unless it is exempt, count it toward the restart limit."""
     now = timestamp(world.now)
     known = round(1000 * min(fault.known_seconds_ago, fault.seconds_ago))
     detected = round(1000 * fault.seconds_ago) - known
@@ -205,7 +227,7 @@ def _noted(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     )
     failure = Failure(
         reason=str(fault.reason),
-        message=fault.message,
+        message=join_sentences(fault.message),
         slot=fault.slot,
         rank=fault.rank,
         node=fault.node,
@@ -234,20 +256,25 @@ def charged(world: World, status: JobStatus) -> JobStatus:
 
 
 def _crash_loop(world: World, status: JobStatus) -> str:
-    """How often the same failure came while no attempt got further than the first of them, or more often different ones did:
-    which rank of a thousand is the first to say something varies. Empty: that is no loop yet."""
+    """Describe the job's crash loop, or return an empty string if there is none.
+
+    A few identical failures without progress are a crash loop. So is a longer series of different failures, because the rank
+    that reports an error first varies in a large job.
+    """
     return _got_nowhere(world, status, CRASH_LOOP_FAILURES) or _got_nowhere(world, status, RECENT_FAILURES, alike=False)
 
 
 def _is_last_try(world: World, status: JobStatus, fault: Fault) -> bool:
-    """Whether one more failure like this, the newest in the ledger, is a crash loop of a job that has got somewhere before.
-    Of others the author waits for the answer."""
+    """Return whether to back off because one more identical failure would be a crash loop.
+
+    A job that has never made progress gets no backoff, so that its user sees the error quickly.
+    """
     may_pass = fault.counted and fault.reason not in LASTS
     return may_pass and has_made_progress(status) and bool(_got_nowhere(world, status, CRASH_LOOP_FAILURES - 1))
 
 
 def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True) -> str:
-    """Said of the last `count` failures; empty when there are less, or something came of an attempt between them."""
+    """Describe the last `count` failures if the job made no progress between them. Otherwise return an empty string."""
     recent = list_crash_loop_candidates(status)[-count:]
     if len(recent) < count or (alike and len({entry.fingerprint for entry in recent}) > 1):
         return ""
@@ -255,7 +282,7 @@ def _got_nowhere(world: World, status: JobStatus, count: int, alike: bool = True
         return ""
     if world.job.spec.training is not None:
         return f"{count} times without progress past step {recent[0].step}"
-    # Whether a script gets anywhere is not known: only failures that follow each other closely are a loop.
+    # A custom script may not report progress, so only failures in quick succession count as a crash loop.
     window_seconds = world.job.watching.restarts.window_seconds
     is_close = alike and seconds_since(recent[0].at, world.now) <= window_seconds
     return f"{count} times in {window_seconds} s" if is_close else ""

@@ -1,6 +1,7 @@
-"""The rule about ranks that live and do not move: evidence first, then, with a second signal or much later, a restart. Pure.
+"""Detects hangs and restarts the job.
 
-Only fresh reports of every slot count. As long as one rank may rightly be where it is, all others may wait for it.
+A job is stalled when fresh reports from all slots show that every rank has exceeded its phase timeout. The operator then collects
+diagnostics. A stall is confirmed as a hang if a second signal points to a cause, or if it lasts several times the timeout.
 """
 
 import math
@@ -19,20 +20,21 @@ from ciuic_operator.core.status import changed, held, seconds_since, timestamp, 
 from ciuic_operator.diagnosis import gpu_faults, hang_attribution
 from ciuic_operator.diagnosis.faults import Fault, broken_gpus
 from ciuic_operator.diagnosis.heartbeats import cut
+from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import restart
 
 EVIDENCE_SECONDS = 10.0
-"""How long stacks are waited for before it is decided without them."""
+"""The operator waits this long for stack traces before it decides without the missing ones."""
 LIVING = (AgentState.RUNNING, AgentState.EXITED)
-"""Of agents whose ranks train, or have done so."""
+"""Agents in these states have launched their ranks."""
 WITHOUT_CULPRIT = 3.0
-"""Without a second signal a standstill counts as a hang after this many times its limit."""
+"""A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Standstill:
-    """Of the rank that is the least past its limit."""
+    """A job-wide lack of progress, described by the rank that has exceeded its phase timeout by the smallest factor."""
 
     rank: int
     phase: Phase
@@ -41,7 +43,10 @@ class Standstill:
 
 
 def standstill(world: World) -> Standstill | None:
-    """None as long as some rank moves, may stand where it stands, or is not known. Ranks that are done wait for nobody."""
+    """Return the stall if every running rank has exceeded its phase timeout and all reports are fresh, otherwise None.
+
+    One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
+    """
     status, heard = world.job.status, world.heard
     if len(heard) < world.job.spec.nodes:
         return None
@@ -64,7 +69,7 @@ def standstill(world: World) -> Standstill | None:
 
 
 def may_last(world: World) -> bool:
-    """A standstill that was seen, while some agent is late: nothing says that it is over before a rank moves."""
+    """Return whether a known stall may be continuing: some reports are late, and none of the others shows progress."""
     if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.heard.values()):
         return False
     ranks = [rank for agent in world.heard.values() if agent.fresh for rank in agent.report.ranks]
@@ -72,7 +77,7 @@ def may_last(world: World) -> bool:
 
 
 def seconds_to_limit(world: World) -> float:
-    """No standstill is judged before so many seconds are over: what the first rank that may stand where it is has left."""
+    """Return a lower bound on the seconds until a stall could be detected."""
     for agent in world.heard.values():
         if not agent.fresh:
             return math.inf
@@ -86,6 +91,7 @@ def seconds_to_limit(world: World) -> float:
 
 
 def hanging(world: World) -> Plan | None:
+    """Collect diagnostics for a stalled job, and restart it once a hang is confirmed and the watchdog mode allows it."""
     if (broken := _beside_a_broken_gpu(world)) is not None:
         status, evidence = evidence_of(world)
         if evidence is None:
@@ -99,8 +105,8 @@ def hanging(world: World) -> Plan | None:
         return None
     status, job = world.job.status, world.job
     said = (
-        f"no rank has moved for {int(found.seconds)} s (phase {found.phase}, limit {int(found.limit_seconds)} s,"
-        f" step {world.reached})"
+        f"No rank has made progress for {int(found.seconds)} s (phase {found.phase}, timeout {int(found.limit_seconds)} s,"
+        f" step {world.reached})."
     )
     status, evidence = evidence_of(world)
     if evidence is None:
@@ -110,19 +116,23 @@ def hanging(world: World) -> Plan | None:
     fault = _driver_fault(world, said, verdict) or _network_fault(world, found, said)
     if fault is None and _storage_is_away(world, stacks, verdict):
         message = (
-            f"no rank has moved since step {world.reached}: ranks wait for files; look whether the storage answers, they go on"
-            " when it does"
+            f"No rank has made progress since step {world.reached} because ranks are waiting for data files."
+            " Check the storage. Training continues when it responds."
         )
         return _stalled(world, status, message)
     if fault is None and verdict is None and found.seconds < WITHOUT_CULPRIT * found.limit_seconds:
         wait = WITHOUT_CULPRIT * found.limit_seconds
-        message = f"{said}; their stacks name nobody, it counts as a hang after {int(wait)} s"
+        message = (
+            f"{said} The stack traces show no suspect rank. The stall will be treated as a hang after {int(wait)} s."
+        )
         return _stalled(world, status, message)
     fault = fault or _fault(world, said, verdict)
     if not job.watchdog:
-        return _stalled(world, status, f"{fault.message}; the watchdog is off, nothing is restarted", fault)
+        return _stalled(
+            world, status, f"{fault.message} The job is not restarted because the watchdog is disabled.", fault
+        )
     if not job.ends_living_ranks(Judgement.HANG):
-        message = f"{fault.message}; the watchdog's mode for hangs is Notify, nothing is restarted"
+        message = f"{fault.message} The job is not restarted because the watchdog's mode for hangs is Notify."
         return _stalled(world, status, message, fault)
     known = seconds_since(status.diagnostics_request_time, world.now)
     place = place_of(evidence, fault.slot)
@@ -131,7 +141,7 @@ def hanging(world: World) -> Plan | None:
 
 
 def _beside_a_broken_gpu(world: World) -> Fault | None:
-    """The GPU beside which a rank stands still, whoever may rightly do so elsewhere: it will not go on there."""
+    """Find a broken GPU in a pod with a stalled rank. That rank cannot recover, so the other ranks' timeouts are ignored."""
     job = world.job
     if not job.ends_living_ranks(Judgement.GPU_FAULT):
         return None
@@ -145,9 +155,9 @@ def _beside_a_broken_gpu(world: World) -> Fault | None:
 
 
 def evidence_of(world: World) -> tuple[JobStatus, dict[int, Diagnostics] | None]:
-    """What was kept of ranks that are to be restarted for what they do not do, by slot, and the status with the question for it.
+    """Request diagnostics from all agents, and return the updated status and the results by slot.
 
-    None while it is collected: by all, or for EVIDENCE_SECONDS.
+    The results are None until every agent has responded or the request has timed out.
     """
     status = world.job.status
     if status.diagnostics_request_time is None:
@@ -159,7 +169,7 @@ def evidence_of(world: World) -> tuple[JobStatus, dict[int, Diagnostics] | None]
         for slot, report in world.reports.items()
         if report.diagnostics is not None and (report.diagnostics.attempt, report.diagnostics.request_id) == asked
     }
-    # Less than none have passed when the clock was put back: then it is decided without the rest.
+    # A negative age means that the clock was set back, which is treated as a timeout.
     waits = (
         len(found) < world.job.spec.nodes
         and 0 <= seconds_since(status.diagnostics_request_time, world.now) < EVIDENCE_SECONDS
@@ -168,26 +178,26 @@ def evidence_of(world: World) -> tuple[JobStatus, dict[int, Diagnostics] | None]
 
 
 def place_of(evidence: Mapping[int, Diagnostics], slot: int | None) -> str | None:
-    """Where it can be read: that of the slot at fault before any other."""
+    """Return the URI of a diagnostics bundle, preferring the one from the suspect slot."""
     places = {of: one.uri for of, one in evidence.items() if one.uri}
     own = places.get(slot) if slot is not None else None
     return own or next(iter(places.values()), None)
 
 
 def asks(world: World, status: JobStatus, said: str) -> Plan:
-    """For stacks, in `status`. What is said of the standstill, and to whom, waits for them."""
+    """Build a plan that persists the diagnostics request and waits for the stack traces."""
     new = status.diagnostics_request_id != world.job.status.diagnostics_request_id
-    message = f"{said}; stacks are being collected"
+    message = join_sentences(said, "Collecting stack traces.")
     return say(world, status, status.state, Reason.STALLED, message, urgent=new, warning=True, recheck_after=1.0)
 
 
 def _stalled(world: World, status: JobStatus, message: str, fault: Fault | None = None) -> Plan:
-    """Nothing is restarted: not yet, or, with a `fault`, which says who holds the others up, for good."""
+    """Set the Stalled condition without restarting the job. `fault` identifies the cause if it is known."""
     reason, place = Reason.STALLED, {}
     if fault is not None:
         reason, place = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
         before = held(status, ConditionKind.STALLED)
-        if before is not None and before.reason == Reason.STALLED:  # what was open is settled, and that is news
+        if before is not None and before.reason == Reason.STALLED:  # The cause is now known, so report it again.
             status, place = without(status, before), place | {"diagnostics_uri": before.diagnostics_uri}
     status = with_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **place)
     return say(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
@@ -199,8 +209,10 @@ def _verdict(world: World, stacks: list[Stack]) -> hang_attribution.Culprit | No
 
 
 def _storage_is_away(world: World, stacks: list[Stack], verdict: hang_attribution.Culprit | None) -> bool:
-    """No restart brings it back, and three would end the job. Where a single pod of several waits it is the pod's own fault,
-    and what a script does in its phase `data` may be anything."""
+    """Return whether a stall is caused by a data storage outage, which a restart cannot fix.
+
+    A single blocked pod among several is not an outage. Custom scripts and jobs with an explicit data timeout are exempt.
+    """
     spec = world.job.spec
     if spec.training is None or world.job.watching.timeouts.data_seconds is not None:
         return False
@@ -211,7 +223,7 @@ def _storage_is_away(world: World, stacks: list[Stack], verdict: hang_attributio
 
 
 def _driver_fault(world: World, said: str, verdict: hang_attribution.Culprit | None) -> Fault | None:
-    """A driver that does not answer holds the ranks up, unless it is a rank elsewhere."""
+    """Attribute a stall to an unresponsive GPU driver, unless the suspect rank is in another pod."""
     job = world.job
     if job.ends_living_ranks(Judgement.HANG) and not job.ends_living_ranks(Judgement.GPU_FAULT):
         return None
@@ -219,37 +231,37 @@ def _driver_fault(world: World, said: str, verdict: hang_attribution.Culprit | N
     for slot, report in world.reports.items():
         if (why := gpu_faults.silent(report)) and named in (None, *(rank.rank for rank in report.ranks)):
             pod = world.current[slot]
-            message = f"{said}: {why} ({pod.place})"
+            message = join_sentences(said, f"{why} ({pod.place})")
             return Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
     return None
 
 
 def _network_fault(world: World, found: Standstill, said: str) -> Fault | None:
-    """Ranks that do not reach each other wait, whoever's stack stands out."""
+    """Attribute a stall to a network partition between pods. This takes precedence over the stack traces."""
     status = world.job.status
     before = [
         one for one in status.failure_history if one.reason == Reason.NETWORK_PARTITION and one.step >= world.reached
     ]
-    # A cut that was seen before may have lasted since then.
+    # A partition that caused an earlier restart may be older than this stall.
     apart = cut(world, found.seconds, math.inf if before else found.limit_seconds)
     if apart is None:
         return None
-    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, message="", fingerprint="apart")
+    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, message="", fingerprint="partition")
     pod = world.current[apart.alone] if apart.alone is not None else None
     tried = {one.node for one in before if pod is not None and one.slot == pod.slot}
     if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):
-        # Where another node did not help, or there is none, it is the network of several.
+        # If moving the pod did not help or is not possible, no single node is blamed.
         names = " and ".join(f"{one.name} (node {one.node})" for one in map(world.current.__getitem__, apart.slots))
-        return replace(fault, nodes=2, message=f"{said}: pods {names} do not reach each other")
-    message = f"{said}: those beside it do not reach pod {pod.name} (node {pod.node}), and the operator does"
+        return replace(fault, nodes=2, message=f"{said} Pods {names} cannot reach each other.")
+    message = f"{said} Pod {pod.name} (node {pod.node}) is connected to the operator, but its peers cannot reach it."
     return replace(fault, slot=pod.slot, node=pod.node, message=message)
 
 
 def _fault(world: World, said: str, verdict: hang_attribution.Culprit | None) -> Fault:
     if verdict is None or verdict.rank is None:
-        why = verdict.why if verdict is not None else "nobody stands out"
-        fingerprint = f"Hang/{verdict.place if verdict is not None else 'nobody'}"
-        return Fault(reason=Reason.HANG, slot=None, message=f"{said}: {why}", fingerprint=fingerprint)
+        why = verdict.why if verdict is not None else "No suspect rank was identified."
+        fingerprint = f"Hang/{verdict.place if verdict is not None else 'unknown'}"
+        return Fault(reason=Reason.HANG, slot=None, message=join_sentences(said, why), fingerprint=fingerprint)
     slot = verdict.rank // world.job.spec.ranks_per_node
     pod = world.current[slot]
     return Fault(
@@ -257,6 +269,6 @@ def _fault(world: World, said: str, verdict: hang_attribution.Culprit | None) ->
         slot=slot,
         rank=verdict.rank,
         node=pod.node,
-        message=f"{said}: rank {verdict.rank} ({pod.place}) holds them up: {verdict.why}",
+        message=join_sentences(said, f"Rank {verdict.rank} ({pod.place}) is blocking the other ranks: {verdict.why}"),
         fingerprint=f"Hang/{verdict.place}",
     )

@@ -1,4 +1,4 @@
-"""The rule about what ranks print, or do not. Where they stand still their stacks are kept before anything is done. Pure."""
+"""Restarts or fails a job when a log rule matches a line, or when an expected line does not appear in time."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import SHIPPED, LogAction
@@ -7,14 +7,17 @@ from ciuic_operator.core.status import seconds_since
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, faults
 from ciuic_operator.diagnosis.heartbeats import lost_pods
 from ciuic_operator.diagnosis.log_rules import Finding, acts, said, unsaid
+from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import MISSED_SECONDS, given_up, restart
 from .hang import asks, evidence_of, place_of
 
 
 def hopeless(world: World) -> Plan | None:
-    """A line after which no restart helps. It comes before faults: a rank that prints it mostly ends at once. Not where a pod is
-    gone, or about to be known as lost, for which its peers may print anything."""
+    """Fail the job when a log rule with the action Fail matches.
+
+    Matches are ignored while a pod is lost or evicted, because its peers may then log misleading errors.
+    """
     finding = next((finding for finding in said(world) if finding.rule.action is LogAction.FAIL), None)
     if finding is None or _has_another_cause(world):
         return None
@@ -26,6 +29,7 @@ def _has_another_cause(world: World) -> bool:
 
 
 def logged(world: World) -> Plan | None:
+    """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
     spoken = next((finding for finding in said(world) if acts(world.job, finding)), None)
     if spoken is not None and not _has_another_cause(world):
         return _acted(world, spoken)
@@ -54,5 +58,6 @@ def _acted(world: World, finding: Finding) -> Plan:
         evidence=place,
     )
     if finding.rule.action is LogAction.FAIL:
-        return given_up(world.with_status(status), fault, f"{finding.message}; the action of the rule is Fail")
+        message = join_sentences(finding.message, "The job is not restarted because the rule's action is Fail.")
+        return given_up(world.with_status(status), fault, message)
     return restart(world, status, fault)

@@ -1,32 +1,36 @@
-"""The rule about a pod that nobody hears any more: the attempt ends, and the pod is made anew. Pure.
+"""Replaces pods whose heartbeats reach neither the operator nor their peers.
 
-The old pod is deleted the ordinary way: it may live on where nobody reaches it, and nothing waits for its end. What it
-still does is of a dead branch, and the hub refuses it once its slot has a newer pod.
+The replacement does not wait for the old pod to terminate. If the old pod keeps running behind a network partition, its new
+checkpoints are not on the lineage, and the agent server rejects it.
 """
 
 from ciuic_api.reasons import Reason
 from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import say, starting_state
 from ciuic_operator.diagnosis.heartbeats import SILENT_SECONDS, lost_pods
+from ciuic_operator.planner.messages import format_count, join_sentences
 from ciuic_operator.planner.placement.node_exclusion import leaves_node
 
 from .failure_policy import lost_at_once, restart
 
 
 def lost(world: World) -> Plan | None:
+    """End the current attempt if a pod is lost, then delete that pod so that it is recreated."""
     status, failure = world.job.status, world.job.status.last_failure
     found = lost_pods(world)
     if not found and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
-        # It was blamed for ranks that failed beside it, and nobody has heard it since.
+        # This pod already caused the restart and has sent no heartbeat since, so a shorter timeout applies.
         found = tuple(one for one in lost_pods(world, SILENT_SECONDS) if one.pod.slot == failure.slot)
     if not found:
         return None
     if status.ranks_started:
         return restart(world, status, lost_at_once(found))
-    actions = tuple(DeletePod(name=one.pod.name, uid=one.pod.uid, why="nobody hears it") for one in found)
+    actions = tuple(DeletePod(name=one.pod.name, uid=one.pod.uid, why="its heartbeats stopped") for one in found)
     status, _, note = leaves_node(world, status, lost_at_once(found))
     names = ", ".join(one.pod.name for one in found[:4])
-    message = f"replacing {names}: nobody hears {'it' if len(found) == 1 else 'them'}{note}"
+    message = join_sentences(
+        f"Replacing {format_count(len(found), 'pod')} that stopped sending heartbeats: {names}.", note
+    )
     return say(
         world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True, recheck_after=1.0
     )

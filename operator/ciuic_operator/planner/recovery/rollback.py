@@ -1,7 +1,7 @@
-"""The rule about a model whose numbers went wrong: on from an older checkpoint, without the samples that did it. Pure.
+"""Rolls a diverged model back to an older checkpoint and skips the samples that caused the divergence.
 
-The trainer sees it and asks (`Report.rollback`); here it is decided whether that may help once more. What the next attempt
-is to leave out stays in the status until it is released, then in its link of the lineage.
+The trainer requests the rollback, and the planner limits how often it happens. The samples to skip stay in the status until the
+next attempt starts, and then become part of that attempt's lineage record.
 """
 
 from dataclasses import replace
@@ -14,14 +14,16 @@ from ciuic_operator.core.status import changed
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.planner.checkpoints.selection import as_skipped
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
+from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import given_up, restart
 
 PROGRESS_STEPS = 1000
-"""A model that got no further since the first of the rollbacks is not helped by another one."""
+"""A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
 
 
 def diverged(world: World) -> Plan | None:
+    """Roll back when the trainer reports divergence, or fail the job if a rollback is impossible or has not helped."""
     status = world.job.status
     asked = rollback_asked(world)
     if asked is None:
@@ -29,13 +31,12 @@ def diverged(world: World) -> Plan | None:
     if asked.to_step is None:
         return given_up(world, _fault(Reason.DIVERGED, asked), asked.message)
     if _is_spent(world):
-        message = (
-            f"{asked.message}; going back {ROLLBACKS_ALLOWED} times did not help: lower training.learningRate.peak"
-        )
+        advice = f"Rolling back {ROLLBACKS_ALLOWED} times did not help. Lower training.learningRate.peak."
+        message = join_sentences(asked.message, advice)
         return given_up(world, _fault(Reason.DIVERGED, asked), message)
     plan = restart(world, status, _fault(Reason.ROLLED_BACK, asked))
     if plan.status.attempt == status.attempt:
-        return plan  # it is the end of the job, or not yet time for another attempt
+        return plan  # The job has failed or is in backoff.
     return replace(plan, status=goes_back(plan.status, asked))
 
 
@@ -44,7 +45,7 @@ def rollback_asked(world: World) -> Rollback | None:
 
 
 def goes_back(status: JobStatus, asked: Rollback) -> JobStatus:
-    """The next attempt does."""
+    """Record the rollback target and the samples that the next attempt must skip."""
     if asked.to_step is None:
         return status
     wanted = PendingRollback(to_step=asked.to_step, skip=as_skipped(asked.skip) if asked.skip is not None else None)
@@ -56,7 +57,7 @@ def _fault(reason: Reason, asked: Rollback) -> Fault:
 
 
 def _is_spent(world: World) -> bool:
-    """Since the job was resumed: what was corrected meanwhile has its own chances."""
+    """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
     status = world.job.status
     since = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
     before = [entry.step for entry in since if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]

@@ -1,4 +1,4 @@
-"""What is wrong around a job and changes no decision about it: said in a condition and an event. Pure; part of every plan."""
+"""Reports problems that do not restart the job as warning conditions and events."""
 
 from dataclasses import replace
 
@@ -13,16 +13,18 @@ from ciuic_operator.diagnosis.gpu_faults import broken, degraded, silent
 from ciuic_operator.diagnosis.heartbeats import BACK_SECONDS, UNREACHABLE_SECONDS, apart, unheard_pods
 from ciuic_operator.diagnosis.log_rules import acts, said, unsaid
 from ciuic_operator.diagnosis.stragglers import told
+from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
 
 GUARD_REMARKS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
 PRECISION_REMARKS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
 RECENT_STEPS = 128
-"""As long as the guards remember a bad step."""
+"""A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
 
 
 def with_warnings(world: World, plan: Plan) -> Plan:
+    """Set or clear every warning condition in a plan, and add events for new warnings."""
     plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_unknown_receivers(world)))
     plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_ignored(world)))
     plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _log_rules(world))
@@ -35,17 +37,17 @@ def with_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _apart(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_agents_elsewhere(world)))
     if not (plan.status.ranks_started and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
-        # An operator that has just started has to listen for as long as the one before, to know.
+        # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
         plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _unheard(world, plan))
     return _with_evidence(world, plan)
 
 
 def _with_evidence(world: World, plan: Plan) -> Plan:
-    """An event of its own: where the evidence lies is mostly known after the failure, or the standstill, was told."""
+    """Emit an event with the diagnostics URI, which usually becomes known after the failure or stall was reported."""
     before, after = world.job.status, plan.status
     kept = [
         (before.last_failure, after.last_failure, "the failure"),
-        (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the standstill"),
+        (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the stall"),
     ]
     for known, found, what in kept:
         if (
@@ -55,7 +57,8 @@ def _with_evidence(world: World, plan: Plan) -> Plan:
         ):
             continue
         attempt = found.attempt if isinstance(found, Failure) else after.attempt
-        message = f"what was kept of {what} of attempt {attempt} lies in {found.diagnostics_uri}"
+        # A final period would be copied as part of the URI.
+        message = f"Diagnostics for {what} in attempt {attempt} were saved to {found.diagnostics_uri}"
         event = EmitEvent(reason=Reason.parse(found.reason), message=message)
         plan = replace(plan, actions=(*plan.actions, event))
     return plan
@@ -69,29 +72,29 @@ def _unknown_receivers(world: World) -> str:
     known = ", ".join(sorted(world.receivers)) or "none"
     names = ", ".join(unknown)
     return (
-        f"spec.alerts names {names}, but namespace {world.job.namespace} may use only these receivers: {known};"
-        " correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers"
+        f"spec.alerts names {names}, but namespace {world.job.namespace} may use only these receivers: {known}."
+        " Correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers."
     )
 
 
 def _ignored(world: World) -> str:
-    """Before anything runs these are refused; a job that trains is not stopped for them."""
+    """Describe the spec changes that cannot be applied to a running job. They never stop training."""
     job, status = world.job, world.job.status
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
         return ""
     told = [message for _, message in job.problems]
     if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
         told.append(
-            "podTemplate was changed while the job runs: new pods have it, the others not; suspend and resume the job"
+            "podTemplate was changed on a running job, so only new pods use it. Suspend and resume the job to update all pods."
         )
-    return "; ".join(told[:4])
+    return join_sentences(*told[:4])
 
 
 def _log_rules(world: World) -> Notice:
     """Report invalid log rules, and triggered rules whose action is only to notify."""
     invalid = [rule for rule in world.job.watching.log_rules if rule.mistake]
     triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
-    messages = {f"{rule.name}/invalid": f"{rule.mistake}; it is not followed" for rule in invalid}
+    messages = {f"{rule.name}/invalid": join_sentences(f"{rule.mistake}", "The rule is ignored.") for rule in invalid}
     messages |= {finding.key: finding.message for finding in triggered}
     if triggered:
         return _combine_findings(messages, triggered[0].slot, triggered[0].rank)
@@ -101,18 +104,18 @@ def _log_rules(world: World) -> Notice:
 def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: int | None = None) -> Notice:
     """Join the first few messages, which are keyed by the identifier of their finding."""
     keys = tuple(messages)[:MAX_FINDINGS]
-    return Notice("; ".join(messages[key] for key in keys), slot, rank, keys)
+    return Notice(join_sentences(*(messages[key] for key in keys)), slot, rank, keys)
 
 
 def _shortages(world: World) -> Notice:
-    """Of the first pod that tells of one: how many others do changes by the second."""
+    """Report the first pod under resource pressure. Other pods are not counted, because each change would emit an event."""
     short = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
     if not short:
         return Notice()
     slot, sentences = short[0]
     pod = world.current[slot]
-    others = "; others are short, too" if len(short) > 1 else ""
-    return Notice(f"pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}{others}", slot)
+    others = " Other pods are also under resource pressure." if len(short) > 1 else ""
+    return Notice(f"Pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}.{others}", slot)
 
 
 def _gpus(world: World) -> Notice:
@@ -132,7 +135,7 @@ def _gpus(world: World) -> Notice:
 
 
 def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
-    """What rank 0 said of these, in the attempt that runs. Within so many steps, where that is given."""
+    """Join rank 0's warnings with the given reasons from the current attempt, optionally only from the last `steps` steps."""
     first, status = world.reports.get(0), world.job.status
     if first is None or not status.ranks_started or first.attempt != status.attempt:
         return ""
@@ -141,18 +144,18 @@ def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) ->
     def is_recent(remark: RankWarning) -> bool:
         return steps is None or now - remark.step <= steps
 
-    return "; ".join(one.message for one in first.warnings if one.reason in reasons and is_recent(one))
+    return join_sentences(*(one.message for one in first.warnings if one.reason in reasons and is_recent(one)))
 
 
 def _precision(world: World, status: JobStatus) -> str:
-    """Each attempt says it anew: what the one before said holds until this one trains."""
+    """Return the warning that the requested precision is unavailable. It is kept across a restart until training resumes."""
     before = held(status, ConditionKind.PRECISION_UNAVAILABLE)
     is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
     return _remarks(world, PRECISION_REMARKS) or ("" if before is None or is_known else before.message)
 
 
 def _slow_rank(world: World, status: JobStatus) -> Notice:
-    """With the figure of when it was told: each new one would be told again."""
+    """Report a sustained straggler. The first message is kept, so that new measurements do not emit more events."""
     slow = status.slow_rank
     said = told(slow)
     if slow is None or not said:
@@ -163,49 +166,52 @@ def _slow_rank(world: World, status: JobStatus) -> Notice:
     slot = slow.rank // world.job.spec.ranks_per_node
     pod = world.current.get(slot)
     where = pod.place if pod is not None else f"slot {slot}"
-    message = f"rank {slow.rank} ({where}) {said}; nothing is restarted for it: `kubectl deepseek avoid-node` keeps off its node"
+    message = (
+        f"Rank {slow.rank} ({where}) {said}. Stragglers are not replaced automatically."
+        " To exclude its node, run `kubectl deepseek avoid-node`."
+    )
     return Notice(message, slot, slow.rank)
 
 
 def _unheard(world: World, plan: Plan) -> Notice:
-    """Beside ranks that run. Those that are to start wait for it, which says so. Without numbers, which change by the second."""
+    """Report agents that stop sending heartbeats during training. The message omits counters so that it stays stable."""
     runs = plan.status.ranks_started and plan.status.state not in TERMINAL
     unheard = unheard_pods(world) if runs else []
     if not unheard:
         return Notice()
     pod, others = unheard[0], " and others" if len(unheard) > 1 else ""
     message = (
-        f"the operator has not heard the agent of pod {pod.name} (node {pod.node or 'none'}){others} for more than a minute:"
-        " nothing is restarted for it, but nobody would see a hang of the job; look for what keeps the two apart, as a"
-        " NetworkPolicy"
+        f"The operator has received no heartbeat from pod {pod.name} (node {pod.node or 'none'}){others} for more than a minute."
+        " The job is not restarted, but hangs cannot be detected. Check whether a NetworkPolicy or firewall blocks the"
+        " connection."
     )
     return Notice(message, pod.slot)
 
 
 def _apart(world: World, status: JobStatus) -> Notice:
-    """Long before ranks that wait for each other count as hanging, which takes ten minutes at their first start."""
+    """Report pods that cannot reach each other, without waiting for the much longer hang timeout."""
     if not status.ranks_started:
         return Notice()
     before, found = held(status, ConditionKind.NETWORK_PARTITION), apart(world, UNREACHABLE_SECONDS)
     if before is not None and (found is not None or world.silent):
-        return Notice(before.message, before.slot)  # of several pairs another one would be news each time
+        return Notice(before.message, before.slot)  # Reporting a different pair would emit another event.
     if found is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in found.slots):
         return Notice()
     names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, found.slots))
     message = (
-        f"pods {names} have not reached each other for more than a minute: ranks that do not move wait for that, and no"
-        " copies of checkpoints are kept between the two; look for what keeps them apart, as a NetworkPolicy"
+        f"Pods {names} have been unable to reach each other for more than a minute. Training may stall, and in-memory"
+        " checkpoints are not replicated between them. Check whether a NetworkPolicy or firewall blocks the connection."
     )
     return Notice(message, found.alone)
 
 
 def _agents_elsewhere(world: World) -> str:
-    """After an installation in another place: nothing is restarted for it, but nobody watches either."""
+    """Describe the pods that this operator cannot monitor because they are bound to another installation."""
     if not world.elsewhere:
         return ""
     there = ", ".join(sorted({pod.hub.partition("#")[0] or "an unknown address" for pod in world.elsewhere}))
     names = ", ".join(pod.name for pod in world.elsewhere[:4]) + (", ..." if len(world.elsewhere) > 4 else "")
     return (
-        f"the agents of {names} look for another installation of the operator at {there}: they train on, and nobody"
-        " sees a failure of theirs; suspend and resume the job to move it to this one"
+        f"The agents of {names} are bound to another installation of the operator at {there}. Training continues, but"
+        " failures are not detected. Suspend and resume the job to move it to this installation."
     )

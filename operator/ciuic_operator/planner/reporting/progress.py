@@ -1,4 +1,4 @@
-"""What reports add to the status, and the rule that leaves a healthy job alone. Pure."""
+"""Aggregates the agents' reports into the job status."""
 
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
@@ -27,6 +27,7 @@ from ciuic_operator.diagnosis.heartbeats import seconds_to_silence, unheard_pods
 from ciuic_operator.diagnosis.stragglers import judged
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, ending
 from ciuic_operator.planner.checkpoints.selection import known_attempts, sound_copies
+from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import with_avoided
 from ciuic_operator.planner.recovery.failure_policy import PROVEN_SECONDS
 from ciuic_operator.planner.recovery.hang import may_last, place_of, seconds_to_limit
@@ -36,13 +37,15 @@ MOST = 1e15
 
 
 def observed(world: World) -> JobStatus:
-    """The status with what the reports say of steps, checkpoints and readiness. Never goes back on what is persisted."""
+    """Return the job status updated with the steps, metrics, checkpoints and readiness that the agents report."""
     status, reports = with_avoided(world), world.reports
     connected = sum(agent.connected for agent in world.heard.values())
     ready = f"{connected}/{world.job.spec.nodes}"
     status = set_observed_generation(changed(status, ready=ready), world.job.generation)
     if not status.ranks_started:
-        status = changed(status, handled_restart_request=world.job.restart_asked)  # the ranks to come run anew anyhow
+        status = changed(
+            status, handled_restart_request=world.job.restart_asked
+        )  # The coming start satisfies the request.
     now_running = world.running
     if world.completed is not None:
         status = changed(status, highest_step=max(status.highest_step, world.completed))
@@ -58,31 +61,27 @@ def observed(world: World) -> JobStatus:
     )
     everybody = connected == world.job.spec.nodes
     if not everybody and world.hub_started_seconds_ago < RECONNECT_SECONDS:
-        return status  # the operator has just started: agents that have not connected again are not lost
-    if reports:  # else nobody is left to say that uploads work again
+        return status  # Agents are still reconnecting after an operator restart.
+    if reports:  # Without reports, upload health is unknown.
         status = _with_uploads(status, *_uploads(world, status, reports.values()), world.now)
     reason = "AgentsConnected" if everybody else "AgentsMissing"
-    return with_condition(status, ConditionKind.PODS_READY, everybody, reason, "every agent is connected", world.now)
+    return with_condition(status, ConditionKind.PODS_READY, everybody, reason, "All agents are connected.", world.now)
 
 
 def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tuple[UploadHealth, str]:
-    """Reason and message of the condition CheckpointStale."""
+    """Classify checkpoint uploads as healthy, slow or failing, with a message for the CheckpointStale condition."""
     uploads = [report.upload for report in reports]
     failing = {slot: one.upload for slot, one in world.reports.items() if one.upload.failing_seconds > STALE_SECONDS}
     if failing:
-        slot = max(failing, key=lambda one: failing[one].failing_seconds)
-        where = (
-            ""
-            if 2 * len(failing) > len(uploads)
-            else f" for {len(failing)} of {len(uploads)} pods ({world.current[slot].place})"
-        )
-        return (
-            UploadHealth.FAILING,
-            f"S3 has failed{where} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}",
-        )
+        slot = max(failing, key=lambda slot: failing[slot].failing_seconds)
+        scope = ""
+        if 2 * len(failing) <= len(uploads):
+            scope = f" in {len(failing)} of {len(uploads)} pods ({world.current[slot].place})"
+        message = f"Uploads to S3 have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
+        return UploadHealth.FAILING, join_sentences(message)
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
     behind = (status.step or 0) - (committed.step if committed is not None else 0)
-    # Each checkpoint that comes at last says nothing yet: it is over when S3 is less than a minute behind, or has the newest.
+    # One late upload does not clear the warning. S3 must have the newest checkpoint or be less than a minute behind.
     metrics = world.reports[0].metrics if 0 in world.reports else None
     pace = (metrics.steps_per_second if metrics is not None else None) or 0.0
     slow = behind >= STALE_SECONDS * pace and any(one.reason == UploadHealth.SLOW for one in status.conditions)
@@ -90,7 +89,7 @@ def _uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> tupl
         return UploadHealth.HEALTHY, ""
     waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
     if waiting > STALE_SECONDS or slow:
-        message = f"the newest checkpoint in S3 is {behind} steps old, and nothing has come there for {int(waiting)} s"
+        message = f"The newest checkpoint in S3 is {behind} steps old, and no upload has finished for {int(waiting)} s."
         return UploadHealth.SLOW, message
     return UploadHealth.HEALTHY, ""
 
@@ -119,7 +118,7 @@ def _with_metrics(status: JobStatus, first: Report, total: int | None) -> JobSta
 
 
 def speed_of_now(decided: Plan) -> Plan:
-    """Ranks that do not move have none; and of those that are gone none is slow."""
+    """Clear throughput and ETA while the job is not training, and the straggler once it is finished or suspended."""
     status = decided.status
     if status.state is State.RUNNING and decided.reason is not Reason.STALLED:
         return decided
@@ -132,7 +131,7 @@ def _short(loss: float) -> str:
 
 
 def _whole(number: float) -> int | None:
-    """None for what nobody measures. The server refuses a whole status for one number that it can not hold."""
+    """Convert a metric to an integer, or to None if it is out of range and would make the API server reject the status."""
     return int(number) if abs(number) < MOST else None
 
 
@@ -160,7 +159,7 @@ def _with_checkpoints(world: World, status: JobStatus, reports: dict[int, Report
 
 
 def _newest(world: World, status: JobStatus, held: CheckpointId | None) -> ObservedCheckpoint | None:
-    """Of what every slot holds in memory now and what is in S3. Memory that is gone with its pod does not count."""
+    """Return the newer of the latest complete snapshot and the latest checkpoint committed to S3."""
     committed, known = status.last_committed, status.last_checkpoint
     if held is None or (committed is not None and committed.step >= held.step):
         return committed
@@ -175,8 +174,7 @@ def _with_paces(world: World, status: JobStatus, reports: list[Report]) -> JobSt
 
 
 def _with_evidence(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
-    """What an agent kept of the newest failure, or of ranks that stand still, is known a moment later, and that of the slot at
-    fault perhaps last. What was kept of an earlier standstill of the same attempt is of something else."""
+    """Attach diagnostics URIs to the last failure and the Stalled condition, ignoring those from earlier stalls."""
     failure, stalled, number = status.last_failure, held(status, ConditionKind.STALLED), status.diagnostics_request_id
     if failure is not None:
         numbers = {0, number} if failure.reason in (*JUDGED, Reason.GPU_FAULT) else {0}
@@ -189,12 +187,13 @@ def _with_evidence(status: JobStatus, reports: Mapping[int, Report]) -> JobStatu
 
 
 def _place_in(reports: Mapping[int, Report], of: Failure | Condition, attempt: int, numbers: Set[int]) -> str | None:
-    """None: there is none yet, or no better one."""
+    """Find a diagnostics URI for a failure or stall. Only the suspect slot's URI can replace one that is already recorded."""
     kept = {
         slot: report.diagnostics
         for slot, report in reports.items()
         if report.diagnostics is not None
-        and (report.diagnostics.attempt, report.diagnostics.request_id in numbers) == (attempt, True)
+        and report.diagnostics.attempt == attempt
+        and report.diagnostics.request_id in numbers
         and (of.diagnostics_uri is None or slot == of.slot)
     }
     return place_of(kept, of.slot)
@@ -205,19 +204,19 @@ def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> ObservedCheckpo
 
 
 def running(world: World) -> Plan:
-    """Nothing is wrong, or nothing is known: a healthy job is left alone, whatever is silent."""
+    """Report the progress of a job that has no known fault. Missing reports alone never cause a restart."""
     status = world.job.status
     if world.reconnecting or may_last(world):
         return keep_state(world)
     if (
         status.diagnostics_request_time is not None
-    ):  # what was kept is of a standstill that is over, and of no failure to come
+    ):  # The stall has cleared. A later failure must not reuse its diagnostics.
         status = changed(status, diagnostics_request_id=status.diagnostics_request_id + 1)
     status = settled(world, status)
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= PROVEN_SECONDS:
         status = changed(status, min_uptime_reached=True)
     if status.state is State.RUNNING or _is_moving(world, status):
-        message = f"{_who(world)} train, attempt {status.attempt}"
+        message = f"{_who(world)} (attempt {status.attempt})."
         soon = min(seconds_to_limit(world), seconds_to_silence(world))
         recheck_after = min(RECHECK_SECONDS, max(SOON_SECONDS, soon))
         return say(
@@ -226,29 +225,29 @@ def running(world: World) -> Plan:
     reason, message = Reason.parse(status.reason), status.message
     if waits := _waits_for_checkpoint(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, waits
-    elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # its ranks move again
-        reason, message = Reason.RESTORING, f"attempt {status.attempt} starts"
+    elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # The wait has ended.
+        reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
     return say(world, status, status.state, reason, message, recheck_after=5.0)
 
 
 def _who(world: World) -> str:
     ranks, unheard = world.job.spec.world_size, len(unheard_pods(world))
     if not unheard:
-        return f"all {ranks} ranks"
-    return f"{ranks - unheard * world.job.spec.ranks_per_node} of {ranks} ranks are heard to"
+        return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
+    return f"{ranks - unheard * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
 
 
 def _waits_for_checkpoint(world: World) -> str:
-    """Of the first pod that has waited for long; empty while none has."""
+    """Describe the first pod whose checkpoint restore has been blocked for over a minute, or return an empty string."""
     for slot, report in sorted(world.reports.items()):
         waits = report.restore_wait
         if waits is not None and waits.seconds > STALE_SECONDS:
-            return f"no rank trains yet: {waits.message} ({world.current[slot].place})"
+            return f"Training has not started yet: {waits.message} ({world.current[slot].place})."
     return ""
 
 
 def _is_moving(world: World, status: JobStatus) -> bool:
-    """Every slot runs the attempt, and a step beyond the restored one is completed where steps are known."""
+    """Return whether all pods have launched their ranks and, with the built-in trainer, a new step has completed."""
     reports = world.reports
     ready = (AgentState.RUNNING, AgentState.EXITED)
     if len(reports) < world.job.spec.nodes:
@@ -267,6 +266,6 @@ def _recovered(world: World, status: JobStatus) -> JobStatus:
     if failure is None or failure.recovered_seconds is not None:
         return status
     if status.attempt != failure.attempt + 1:
-        return status  # a suspension came between, and what that took is no recovery
+        return status  # The job was suspended in between, which is not recovery time.
     seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
     return changed(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

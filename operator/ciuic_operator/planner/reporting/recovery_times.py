@@ -1,7 +1,4 @@
-"""What each plan adds to the job's accounts: the time it kept, the steps it lost, the stages of the newest recovery. Pure.
-
-Not a rule: `plan` calls it with what the rules decided. Levels only; what it needs of earlier passes is in the status.
-"""
+"""Tracks a job's goodput, its lost steps and the duration of each recovery stage."""
 
 from dataclasses import replace
 
@@ -20,7 +17,7 @@ LAUNCHED = (AgentState.RUNNING, AgentState.EXITED)
 
 
 def accounted(world: World, decided: Plan) -> Plan:
-    """The plan with the accounts in its status. A stage that is over is written at once, or it would seem to last longer."""
+    """Add goodput and recovery times to a plan. A finished stage is persisted immediately to keep its duration accurate."""
     before, after = world.job.status, decided.status
     if before.state in TERMINAL:
         return decided
@@ -34,11 +31,11 @@ def accounted(world: World, decided: Plan) -> Plan:
     return replace(decided, status=after, urgent=decided.urgent or passed)
 
 
-# ---- recoveries
+# Recovery stages
 
 
 def _lost(world: World, before: JobStatus, after: JobStatus) -> int | None:
-    """Steps to be done again, in the plan that lets ranks go; None in all others, and of a command."""
+    """Return how many steps must be repeated if this plan starts the built-in trainer's ranks, otherwise None."""
     if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
         return None
     step = after.restored.step if after.restored is not None else 0
@@ -46,16 +43,15 @@ def _lost(world: World, before: JobStatus, after: JobStatus) -> int | None:
 
 
 def _with_mistake(world: World, after: JobStatus) -> JobStatus:
-    """Ranks that do not move are restarted on a judgement. That it was wrong is proven by a step of theirs after it.
+    """Mark the last restart as a false positive if the supposedly hung ranks completed another step.
 
-    Not so after PodLost, nor GpuFault, beside which ranks often have failed: there a late report tells of a step that was made
-    before, and a restart that was right would be called a mistake.
+    PodLost and GpuFault are exempt, because a delayed report may show a step that completed before the fault.
     """
     entry = after.failure_history[-1] if after.failure_history else None
     if entry is None or entry.false_positive or entry.reason not in JUDGED or after.attempt != entry.attempt + 1:
         return after
     if entry.reason == Reason.LOG_RULE_TRIGGERED and entry.slot is not None:
-        return after  # for a line that was printed there: ranks may well move beside such a fault
+        return after  # Ranks can keep making progress after logging a real error.
     reports = [report for report in world.reports.values() if report.attempt == entry.attempt]
     if len(reports) < world.job.spec.nodes or (completed_step(reports) or 0) <= entry.step:
         return after
@@ -68,12 +64,13 @@ def _with_mistake(world: World, after: JobStatus) -> JobStatus:
 
 
 def _with_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatus:
-    """The newest failure with what is known of its recovery by now."""
+    """Update the newest failure history entry with the recovery stages that have finished so far."""
     entry = after.failure_history[-1] if after.failure_history else None
-    if entry is None or entry.recovered or (known := entry.stages) is None or (failed_at := entry.failed_at) is None:
+    if entry is None or entry.recovered or entry.stages is None or entry.failed_at is None:
         return after
+    known, failed_at = entry.stages, entry.failed_at
     if after.attempt != entry.attempt + 1:
-        return after  # nothing is restarted, or a suspension came between
+        return after  # The job was not restarted, or it was suspended in between.
     if lost is not None:
         start = {"restored": after.restored, "tier": _tier(world, after), "lost_steps": lost}
         entry = entry.model_copy(update=start)
@@ -93,7 +90,7 @@ def _tier(world: World, after: JobStatus) -> Tier:
 
 
 def _stages_over(world: World, after: JobStatus) -> int:
-    """How many of STAGES are over. Each of them implies those before it."""
+    """Return how many of the sequential recovery stages have finished."""
     reports = world.reports.values()
     if after.state in (State.RUNNING, State.COMPLETE) and after.ranks_started:
         return len(STAGES)
@@ -109,7 +106,7 @@ def _stages_over(world: World, after: JobStatus) -> int:
 
 
 def _stages(known: Stages, over: int, since_failure: int) -> Stages:
-    """What has ended since the last look ended now, the first of it after all the time since then, the others after none."""
+    """Set the durations of newly finished recovery stages in milliseconds. The first gets all the unassigned time."""
     times = {name: getattr(known, name) for name in STAGES}
     for name in STAGES[:over]:
         if times[name] is None:
@@ -121,11 +118,11 @@ def _newest_stages(status: JobStatus) -> Stages | None:
     return status.failure_history[-1].stages if status.failure_history else None
 
 
-# ---- time
+# Goodput
 
 
 def _trains_again(before: JobStatus, after: JobStatus) -> bool:
-    """The first step of an attempt is seen: from here on time is kept."""
+    """Return whether this status update records the attempt's first step, after which time counts as productive."""
     if before.goodput is None or after.goodput is None:
         return False
     return before.goodput.attempt != after.goodput.attempt == after.attempt
@@ -146,7 +143,7 @@ def _with_account(world: World, before: JobStatus, after: JobStatus) -> JobStatu
         account = accounts.rolled_back(account, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
         account = accounts.suspended(account, world.now)
-    if after.state is State.COMPLETE and len(account.marks) == 1:  # there was nothing left to train
+    if after.state is State.COMPLETE and len(account.marks) == 1:  # The restored run was already complete.
         return changed(after, goodput=account)
     at = account.marks[-1].elapsed_milliseconds if _is_training(account, after) else accounts.clock(account, world.now)
     return changed(
@@ -155,13 +152,13 @@ def _with_account(world: World, before: JobStatus, after: JobStatus) -> JobStatu
 
 
 def _failure_of_this_pass(before: JobStatus, after: JobStatus) -> FailureRecord | None:
-    """Each failure has an attempt of its own."""
+    """Return the failure that this status update adds, if any. Each attempt has at most one failure."""
     newest = after.failure_history[-1] if after.failure_history else None
     known = before.failure_history[-1].attempt if before.failure_history else 0
     return newest if newest is not None and newest.attempt > known else None
 
 
 def _is_training(account: Goodput, after: JobStatus) -> bool:
-    """Between two steps the share is the one at the last of them: time that may yet be kept is not called lost."""
+    """Return whether the job is training normally, so that the step in progress must not be counted as lost time."""
     steps_on = after.state in (State.RUNNING, State.COMPLETE) and after.diagnostics_request_time is None
     return steps_on and account.attempt == after.attempt

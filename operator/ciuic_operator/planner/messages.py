@@ -1,0 +1,25 @@
+"""Helpers that compose status messages."""
+
+import re
+
+
+def join_sentences(*parts: str) -> str:
+    """Join the non-empty parts as sentences, adding capitals and periods where they are missing.
+
+    Text from agents, S3 and Kubernetes may be a fragment. A leading field path or identifier keeps its case.
+    """
+    sentences = []
+    for part in filter(None, map(str.strip, parts)):
+        sentence = part[0].upper() + part[1:] if re.match(r"[a-z]+ ", part) else part
+        sentences.append(sentence if sentence.endswith((".", "!", "?")) else f"{sentence}.")
+    return " ".join(sentences)
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with the singular or plural of a noun, such as "1 pod" or "2 pods"."""
+    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def format_all_ranks(world_size: int) -> str:
+    """Return a sentence subject that refers to every rank of a job, such as "All 8 ranks"."""
+    return "Rank 0" if world_size == 1 else f"All {world_size} ranks"
