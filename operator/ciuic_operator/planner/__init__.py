@@ -15,7 +15,7 @@ from ciuic_operator.planner.lifecycle.directives import directives
 from ciuic_operator.planner.reporting.conditions import with_warnings
 
 from .checkpoints import flush
-from .lifecycle import completion, startup, suspend, validation
+from .lifecycle import completion, running, startup, suspend, validation
 from .placement import pods, spares
 from .recovery import drain, failure_policy, hang, late_eviction_cause, log_rules, lost_pod, rollback
 from .reporting import progress, recovery_times
@@ -85,7 +85,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
         log_rules.logged,
         hang.hanging,
-        progress.running,
+        running.running,
     ),
 }
 

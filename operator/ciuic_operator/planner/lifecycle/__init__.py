@@ -1,1 +1,1 @@
-"""Planner rules that validate, start, suspend and complete a job."""
+"""Planner rules that validate, start, run, suspend and complete a job."""

@@ -8,31 +8,25 @@ from ciuic_api.conditions import ConditionKind, UploadHealth
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, Condition, Failure, JobStatus, ObservedCheckpoint, State
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
-from ciuic_api.wire.messages import AgentState, Report, Tier
-from ciuic_operator.core.goodput import milliseconds_since
+from ciuic_api.wire.messages import Report, Tier
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
 from ciuic_operator.core.phase_timeouts import learned, pace_key
-from ciuic_operator.core.plan_builders import keep_state, say, settled
 from ciuic_operator.core.status import (
     changed,
     held,
-    seconds_since,
     set_condition,
     set_observed_generation,
     timestamp,
     with_condition,
 )
 from ciuic_operator.diagnosis.faults import JUDGED
-from ciuic_operator.diagnosis.heartbeats import seconds_to_silence, unheard_pods
 from ciuic_operator.diagnosis.stragglers import judged
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, ending
 from ciuic_operator.planner.checkpoints.selection import known_attempts, sound_copies
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import with_avoided
-from ciuic_operator.planner.recovery.failure_policy import PROVEN_SECONDS
-from ciuic_operator.planner.recovery.hang import may_last, place_of, seconds_to_limit
+from ciuic_operator.planner.recovery.hang import place_of
 
-RECHECK_SECONDS, SOON_SECONDS = 5.0, 0.5
 MOST = 1e15
 
 
@@ -201,71 +195,3 @@ def _place_in(reports: Mapping[int, Report], of: Failure | Condition, attempt: i
 
 def _seen(checkpoint: CheckpointId, tier: Tier, world: World) -> ObservedCheckpoint:
     return ObservedCheckpoint(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
-
-
-def running(world: World) -> Plan:
-    """Report the progress of a job that has no known fault. Missing reports alone never cause a restart."""
-    status = world.job.status
-    if world.reconnecting or may_last(world):
-        return keep_state(world)
-    if (
-        status.diagnostics_request_time is not None
-    ):  # The stall has cleared. A later failure must not reuse its diagnostics.
-        status = changed(status, diagnostics_request_id=status.diagnostics_request_id + 1)
-    status = settled(world, status)
-    if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= PROVEN_SECONDS:
-        status = changed(status, min_uptime_reached=True)
-    if status.state is State.RUNNING or _is_moving(world, status):
-        message = f"{_who(world)} (attempt {status.attempt})."
-        soon = min(seconds_to_limit(world), seconds_to_silence(world))
-        recheck_after = min(RECHECK_SECONDS, max(SOON_SECONDS, soon))
-        return say(
-            world, _recovered(world, status), State.RUNNING, Reason.TRAINING, message, recheck_after=recheck_after
-        )
-    reason, message = Reason.parse(status.reason), status.message
-    if waits := _waits_for_checkpoint(world):
-        reason, message = Reason.WAITING_FOR_CHECKPOINT, waits
-    elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # The wait has ended.
-        reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
-    return say(world, status, status.state, reason, message, recheck_after=5.0)
-
-
-def _who(world: World) -> str:
-    ranks, unheard = world.job.spec.world_size, len(unheard_pods(world))
-    if not unheard:
-        return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
-    return f"{ranks - unheard * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
-
-
-def _waits_for_checkpoint(world: World) -> str:
-    """Describe the first pod whose checkpoint restore has been blocked for over a minute, or return an empty string."""
-    for slot, report in sorted(world.reports.items()):
-        waits = report.restore_wait
-        if waits is not None and waits.seconds > STALE_SECONDS:
-            return f"Training has not started yet: {waits.message} ({world.current[slot].place})."
-    return ""
-
-
-def _is_moving(world: World, status: JobStatus) -> bool:
-    """Return whether all pods have launched their ranks and, with the built-in trainer, a new step has completed."""
-    reports = world.reports
-    ready = (AgentState.RUNNING, AgentState.EXITED)
-    if len(reports) < world.job.spec.nodes:
-        return False
-    if any(report.attempt != status.attempt or report.state not in ready for report in reports.values()):
-        return False
-    if world.job.spec.training is None:
-        return True
-    start = status.restored.step if status.restored else 0
-    ended = all(report.state is AgentState.EXITED for report in reports.values())
-    return ended or any(rank.step > start for report in reports.values() for rank in report.ranks)
-
-
-def _recovered(world: World, status: JobStatus) -> JobStatus:
-    failure = status.last_failure
-    if failure is None or failure.recovered_seconds is not None:
-        return status
-    if status.attempt != failure.attempt + 1:
-        return status  # The job was suspended in between, which is not recovery time.
-    seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
-    return changed(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))
