@@ -30,7 +30,7 @@ from ciuic_operator.core.model import (
     World,
 )
 from ciuic_operator.diagnosis.heartbeats import ring
-from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, Truth, Violation, identity
 from tests.sim.pod import STEP_SECONDS, Actor
@@ -225,7 +225,7 @@ class Cluster:
             owner_alive=False,  # an earlier job's object is gone
             hub_started_seconds_ago=self.clock.now - operator.started_at,
         )
-        free = self._free() if looks_elsewhere(world) else ()
+        free = self._free() if needs_free_nodes(world) else ()
         return replace(world, free_nodes={name: nodes[name] for name in free})
 
     def job(self) -> Job:

@@ -20,9 +20,9 @@ from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.diagnosis.heartbeats import Lost
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
-from ciuic_operator.planner.checkpoints.selection import Choice, Verdict
+from ciuic_operator.planner.checkpoints.selection import Selection, Verdict
 from ciuic_operator.planner.lifecycle import startup, suspend
-from ciuic_operator.planner.lifecycle.directives import directives
+from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import failure_policy, hang, lost_pod
 from ciuic_trainer.agent import supervisor
 from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, Local
@@ -32,12 +32,14 @@ SEEDS = 60
 """Told until one has noticed."""
 
 Patch = pytest.MonkeyPatch
-Choose = Callable[[JobStatus, dict[int, Report], int, bool], Choice]
+Choose = Callable[[JobStatus, dict[int, Report], int, bool], Selection]
 
 
-def choosing(patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], Choice]) -> None:
-    sound = selection.choose
-    patch.setattr(startup, "choose", lambda status, reports, nodes, has_store: broken(sound, status, reports, nodes))
+def choosing(patch: Patch, broken: Callable[[Choose, JobStatus, dict[int, Report], int], Selection]) -> None:
+    sound = selection.select_checkpoint
+    patch.setattr(
+        startup, "select_checkpoint", lambda status, reports, nodes, has_store: broken(sound, status, reports, nodes)
+    )
 
 
 def dead_branches_count(patch: Patch) -> None:
@@ -47,8 +49,8 @@ def dead_branches_count(patch: Patch) -> None:
     patch.setattr(selection, "filter_by_lineage", everything)
 
 
-def instead_of_waiting(patch: Patch, choice: Choice) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+def instead_of_waiting(patch: Patch, choice: Selection) -> None:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         chosen = sound(status, reports, nodes, True)
         return choice if chosen.verdict == Verdict.WAIT else chosen
 
@@ -56,15 +58,15 @@ def instead_of_waiting(patch: Patch, choice: Choice) -> None:
 
 
 def a_store_that_is_away_means_step_0(patch: Patch) -> None:
-    instead_of_waiting(patch, Choice(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=""))
+    instead_of_waiting(patch, Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=""))
 
 
 def a_store_that_is_away_ends_the_job(patch: Patch) -> None:
-    instead_of_waiting(patch, Choice(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=""))
+    instead_of_waiting(patch, Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=""))
 
 
 def a_store_that_is_away_is_taken_for_empty(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         run = reports[0].run
         assert run is not None
         return sound(status, reports | {0: changed(reports[0], run=changed(run, store=StoreState.OK))}, nodes, True)
@@ -73,7 +75,7 @@ def a_store_that_is_away_is_taken_for_empty(patch: Patch) -> None:
 
 
 def an_older_copy_will_do_while_the_store_is_away(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         run = reports[0].run
         if run is not None and run.store is not StoreState.OK:
             status = status.model_copy(update={"last_committed": None})
@@ -83,7 +85,7 @@ def an_older_copy_will_do_while_the_store_is_away(patch: Patch) -> None:
 
 
 def a_copy_in_one_slot_is_enough(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         held = {copy for report in reports.values() for copy in report.local_checkpoints}
         reports = {slot: changed(report, local_checkpoints=tuple(held)) for slot, report in reports.items()}
         return sound(status, reports, nodes, True)
@@ -92,7 +94,7 @@ def a_copy_in_one_slot_is_enough(patch: Patch) -> None:
 
 
 def memory_is_not_looked_at(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         return sound(
             status, {slot: changed(report, local_checkpoints=()) for slot, report in reports.items()}, nodes, True
         )
@@ -101,7 +103,7 @@ def memory_is_not_looked_at(patch: Patch) -> None:
 
 
 def step_0_is_chosen_in_silence(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         chosen = sound(status, reports, nodes, True)
         if chosen.reason is Reason.NO_CHECKPOINT_YET:
             return replace(chosen, reason=Reason.RESTORING)
@@ -111,7 +113,7 @@ def step_0_is_chosen_in_silence(patch: Patch) -> None:
 
 
 def a_model_that_diverged_goes_on_from_the_newest(patch: Patch) -> None:
-    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Choice:
+    def broken(sound: Choose, status: JobStatus, reports: dict[int, Report], nodes: int) -> Selection:
         return sound(status.model_copy(update={"rollback": None}), reports, nodes, True)
 
     choosing(patch, broken)
@@ -126,12 +128,12 @@ def an_old_look_at_the_run_will_do(patch: Patch) -> None:
         agent = world.heard[0]
         run = agent.report.run
         if run is None:
-            return startup.release(world)
+            return startup.start_ranks(world)
         run = changed(run, scanned_attempt=world.job.status.attempt)
         fresh = replace(agent, report=changed(agent.report, run=run))
-        return startup.release(replace(world, agents={**world.agents, agent.pod_uid: fresh}))
+        return startup.start_ranks(replace(world, agents={**world.agents, agent.pod_uid: fresh}))
 
-    rules = tuple(broken if rule is startup.release else rule for rule in planner.RULES[JobPhase.PREPARING])
+    rules = tuple(broken if rule is startup.start_ranks else rule for rule in planner.RULES[JobPhase.PREPARING])
     patch.setitem(planner.RULES, JobPhase.PREPARING, rules)
 
 
@@ -189,9 +191,9 @@ def ranks_are_started_again_after_a_restart_of_the_agent(patch: Patch) -> None:
 
 def a_spare_is_told_to_run(patch: Patch) -> None:
     def broken(world: World, status: JobStatus) -> dict[str, Directive]:
-        return {uid: changed(one, run=status.ranks_started) for uid, one in directives(world, status).items()}
+        return {uid: changed(one, run=status.ranks_started) for uid, one in build_directives(world, status).items()}
 
-    patch.setattr(planner, "directives", broken)
+    patch.setattr(planner, "build_directives", broken)
 
 
 def a_suspended_job_goes_on_as_the_same_attempt(patch: Patch) -> None:
@@ -199,7 +201,7 @@ def a_suspended_job_goes_on_as_the_same_attempt(patch: Patch) -> None:
 
 
 def ranks_that_hang_are_left_alone(patch: Patch) -> None:
-    rules = tuple(rule for rule in planner.RULES[JobPhase.ACTIVE] if rule is not hang.hanging)
+    rules = tuple(rule for rule in planner.RULES[JobPhase.ACTIVE] if rule is not hang.handle_hang)
     patch.setitem(planner.RULES, JobPhase.ACTIVE, rules)
 
 

@@ -13,7 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
-from ciuic_operator.planner.recovery.hang import WITHOUT_CULPRIT
+from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation, identity
 from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Actor, Ranks
@@ -342,7 +342,7 @@ def hang(cluster: Cluster, at: str) -> Ranks:
     ("at", "limits", "rank"),
     [
         pytest.param("train/data.py:10 fetch", 1.0, 1, id="stacks-name-the-culprit"),
-        pytest.param(COLLECTIVE, WITHOUT_CULPRIT, None, id="stacks-name-nobody"),
+        pytest.param(COLLECTIVE, UNATTRIBUTED_TIMEOUT_FACTOR, None, id="stacks-name-nobody"),
     ],
 )
 def test_a_hang_is_ended_after_its_limit_or_three_without_a_culprit(at: str, limits: float, rank: int | None) -> None:

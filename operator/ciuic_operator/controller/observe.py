@@ -18,7 +18,7 @@ from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.kube.client import JobKey, PodEvent
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import NodeRecord, PodRecord
-from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.recovery.backoff import count_failing_jobs
 
 from .creation_errors import Obstacles
@@ -159,7 +159,7 @@ class Observe:
         return self._fleet_known[0].get(namespace, Fleet())
 
     def _free_nodes(self, world: World) -> dict[str, Node]:
-        if not looks_elsewhere(world):
+        if not needs_free_nodes(world):
             return {}
         nodes = (record.node for record in self._nodes)
         return {

@@ -11,8 +11,8 @@ from dataclasses import replace
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.core.model import Job, Plan, World
 from ciuic_operator.core.status_limits import fit_to_schema
-from ciuic_operator.planner.lifecycle.directives import directives
-from ciuic_operator.planner.reporting.conditions import with_warnings
+from ciuic_operator.planner.lifecycle.directives import build_directives
+from ciuic_operator.planner.reporting.conditions import update_warnings
 
 from .checkpoints import flush
 from .lifecycle import completion, running, startup, suspend, validation
@@ -40,52 +40,52 @@ class JobPhase(enum.Enum):
 
 # The last rule of each phase always returns a plan.
 RULES: dict[JobPhase, tuple[Rule, ...]] = {
-    JobPhase.DELETING: (completion.deleting,),
-    JobPhase.FINISHED: (completion.finished,),
-    JobPhase.SUSPENDED: (suspend.suspended,),
-    JobPhase.RESUMING: (suspend.resumed,),
+    JobPhase.DELETING: (completion.handle_deletion,),
+    JobPhase.FINISHED: (completion.clean_up_finished_job,),
+    JobPhase.SUSPENDED: (suspend.suspend_job,),
+    JobPhase.RESUMING: (suspend.resume_job,),
     JobPhase.PREPARING: (
         # Deadlines do not run while the spec is refused, but they end every wait below.
-        validation.impossible,
-        completion.past_deadline,
+        validation.reject_invalid_spec,
+        completion.enforce_deadlines,
         # Clean up after the last attempt first: this can exclude a node or fail the job.
-        pods.surplus_pods,
-        lost_pod.lost,
-        late_eviction_cause.explained,
+        pods.delete_duplicate_pods,
+        lost_pod.handle_lost_pods,
+        late_eviction_cause.reclassify_eviction,
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
-        pods.old_pods,
-        pods.pods_elsewhere,
-        flush.ending_pods,
-        pods.avoided_pods,
+        pods.wait_for_old_pods,
+        pods.replace_mismatched_pods,
+        flush.flush_terminating_pods,
+        pods.apply_node_exclusions,
         # A spare fills an empty slot faster than a new pod.
-        spares.takes_over,
-        pods.missing_pods,
+        spares.promote_spares,
+        pods.create_missing_pods,
         # This needs only slot 0, so storage errors are reported while other pods are still pending.
-        startup.first_attempt,
+        startup.prepare_first_attempt,
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
-        pods.waiting_pods,
-        startup.quiescing,
-        startup.release,
+        pods.wait_for_agents,
+        startup.wait_for_quiescence,
+        startup.start_ranks,
     ),
     JobPhase.ACTIVE: (
         # These come first because the rules below can wait indefinitely.
-        completion.past_deadline,
-        pods.surplus_pods,
+        completion.enforce_deadlines,
+        pods.delete_duplicate_pods,
         # Once the final checkpoint is committed, a fault must not cause a restart.
-        completion.succeeded,
+        completion.complete_job,
         # Specific causes come before the generic rank failures that they lead to.
-        rollback.diverged,
-        lost_pod.lost,
-        log_rules.hopeless,
-        late_eviction_cause.explained,
-        failure_policy.failed,
+        rollback.handle_divergence,
+        lost_pod.handle_lost_pods,
+        log_rules.apply_fatal_log_rules,
+        late_eviction_cause.reclassify_eviction,
+        failure_policy.handle_failure,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
-        failure_policy.asked,
-        drain.leaving,
+        failure_policy.handle_restart_request,
+        drain.drain_terminating_nodes,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
-        log_rules.logged,
-        hang.hanging,
-        running.running,
+        log_rules.apply_log_rules,
+        hang.handle_hang,
+        running.report_running,
     ),
 }
 
@@ -105,18 +105,18 @@ def determine_phase(job: Job) -> JobPhase:
 
 def plan(world: World) -> Plan:
     """Return the status to persist, the actions to take and the directives to send for one job."""
-    seen = world.with_status(progress.observed(world))
-    phase = determine_phase(seen.job)
-    decided = next(answer for rule in RULES[phase] if (answer := rule(seen)) is not None)
+    observed = world.with_status(progress.aggregate_reports(world))
+    phase = determine_phase(observed.job)
+    result = next(candidate for rule in RULES[phase] if (candidate := rule(observed)) is not None)
     if phase is JobPhase.DELETING:
-        return replace(decided, status=fit_to_schema(decided.status))
+        return replace(result, status=fit_to_schema(result.status))
 
-    decided = progress.speed_of_now(decided)
-    decided = spares.kept(seen, decided)
-    decided = validation.update_admitted_condition(seen, decided)
+    result = progress.clear_stale_metrics(result)
+    result = spares.reconcile_spares(observed, result)
+    result = validation.update_spec_valid_condition(observed, result)
     # These two detect changes since the persisted status, so they get the original world.
-    decided = with_warnings(world, decided)
-    decided = recovery_times.accounted(world, decided)
+    result = update_warnings(world, result)
+    result = recovery_times.update_accounting(world, result)
     # Directives come last, because agents may only be sent what is persisted.
-    status = fit_to_schema(decided.status, persisted=world.job.status)
-    return replace(decided, status=status, directives=directives(seen, status))
+    status = fit_to_schema(result.status, persisted=world.job.status)
+    return replace(result, status=status, directives=build_directives(observed, status))

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import ConditionKind
 from ciuic_operator.core.phase_timeouts import LEAST_SECONDS
-from ciuic_operator.planner.recovery.hang import WITHOUT_CULPRIT
+from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.bench import KILL, WIPE, kubectl
 from tests.benchmarks.fault_matrix.environments import (
     IMAGE,
@@ -288,7 +288,7 @@ CASES = (
         "what ranks send each other does not arrive, and their pods reach each other",
         only_ranks_apart,
         two_ranks_apart,
-        seen_within_seconds=WITHOUT_CULPRIT * LEAST_SECONDS + 5,
+        seen_within_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * LEAST_SECONDS + 5,
     ),
     Case(
         "image-gone",

@@ -13,7 +13,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.status.job import CheckpointRef, JobStatus, LineageLink
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
-from ciuic_operator.planner.checkpoints.selection import Choice, Verdict, choose
+from ciuic_operator.planner.checkpoints.selection import Selection, Verdict, select_checkpoint
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import AgentProcess, attempt_link, go, quiet, rank_command
@@ -76,7 +76,7 @@ class Job:
         """What else the directives of an attempt say."""
         return {}
 
-    async def quiet(self, attempt: int) -> Choice:
+    async def quiet(self, attempt: int) -> Selection:
         """Ranks of the attempt before are gone; what the planner makes of what the agents say then."""
         parent = self.lineage[-1].attempt if self.lineage else None
 
@@ -95,7 +95,7 @@ class Job:
         for slot in self.slots:
             reports[slot] = await self.told(slot, f"quiet at {attempt}", lambda r, s=slot: ready(r, s))
         status = JobStatus(attempt=attempt, parent=parent, lineage=tuple(_written(link) for link in self.lineage))
-        return choose(status, reports, len(self.slots), has_store=self.s3 is not None)
+        return select_checkpoint(status, reports, len(self.slots), has_store=self.s3 is not None)
 
     async def go(self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("memory", "memory")) -> None:
         """Ranks start, and say at which step; one that was given something else than it asked for ends with an error."""

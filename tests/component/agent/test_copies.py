@@ -10,7 +10,7 @@ import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Peer, Report
-from ciuic_operator.planner.checkpoints.selection import Verdict, tier
+from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
 from ciuic_trainer.agent.peers.heartbeat import Neighbours as Listening
@@ -79,7 +79,7 @@ async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has
         choice.message == "ranks start from step 8 (checkpoint 8.a1, from memory, that of slot 1 from the neighbour's)"
     )
     reports = {slot: await job.told(slot, "a report", lambda _: True) for slot in SLOTS}
-    tiers = [tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
+    tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
     assert tiers == ["memory", "peer"]
     await job.go(2, choice.checkpoint, tiers)
     await job.agents[1].says("checkpoint 8.a1 came from the neighbour's memory")
@@ -109,7 +109,7 @@ async def test_three_slots_restore_from_three_places(
     choice = await job.quiet(2)
     assert choice.checkpoint == CheckpointId(4, 1)
     reports = {slot: await job.told(slot, "a report", lambda _: True) for slot in job.slots}
-    tiers = [tier(choice.checkpoint, slot, reports, len(job.slots)) for slot in job.slots]
+    tiers = [select_tier(choice.checkpoint, slot, reports, len(job.slots)) for slot in job.slots]
     assert tiers == ["memory", "s3", "peer"]
     await job.go(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:

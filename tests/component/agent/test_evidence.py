@@ -17,7 +17,7 @@ import pytest
 
 from ciuic_api.wire.messages import Diagnostics, Report, Stack
 from ciuic_cli.commands.diagnostics import printing, slots
-from ciuic_operator.planner.recovery.hang import EVIDENCE_SECONDS
+from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
 from ciuic_trainer.agent.diagnostics.collect import CHILDREN, collect
 from ciuic_trainer.agent.diagnostics.collect import _cpu_seconds as cpu_seconds
@@ -221,7 +221,7 @@ def test_processes_that_hold_up_their_readers_are_told_of_before_the_operator_st
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.descendants", lambda pid: [1] * CHILDREN)
     told, whole = collect([subject(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(told) == 8 and all(rank["children_left_out"] > 0 for rank in whole["ranks"])
-    assert time.longest_seconds < EVIDENCE_SECONDS - 1, "the report has a way to go"
+    assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "the report has a way to go"
     assert {stack.cpu_share for stack in told} == {0.5}
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_operator.planner.checkpoints.selection import in_memories
+from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
 from tests.component.train.test_deepspeed import LITTLE
 from tests.component.train.test_training import training
 from tests.support.builders import quiet
@@ -25,7 +25,7 @@ def everywhere(running: Job) -> set[CheckpointId]:
         rank: quiet(rank, 4, local_checkpoints=tuple(held.checkpoint for held in running.held(rank)))
         for rank in range(2)
     }
-    return in_memories(reports, 2)
+    return find_complete_snapshots(reports, 2)
 
 
 def test_every_restored_shard_is_of_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from ciuic_operator.core.model import Job, Node, Plan
 from ciuic_operator.core.phase_timeouts import pace_key
 from ciuic_operator.core.status import timestamp
 from ciuic_operator.diagnosis import gpu_faults
-from ciuic_operator.planner.placement.node_exclusion import AVOIDED_SECONDS
+from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS
 from tests.support.builders import (
     NOW,
     PODS,
@@ -164,7 +164,7 @@ def test_no_rank_is_started_beside_a_broken_gpu() -> None:
 @pytest.mark.parametrize(("minutes", "leaves"), [(9, False), (10, True)])
 def test_a_node_that_was_left_in_vain_is_left_again_after_ten_minutes(minutes: int, leaves: bool) -> None:
     """No node had room for its pod then. The GPU is broken still, and one may be free since."""
-    until = timestamp(NOW + timedelta(seconds=AVOIDED_SECONDS, minutes=-minutes))
+    until = timestamp(NOW + timedelta(seconds=EXCLUSION_SECONDS, minutes=-minutes))
     last_choice = ExcludedNode(
         node="node1", reason=ExclusionReason.GPU_FAULT, message="a GPU was broken", until=until, required=False
     )

@@ -14,7 +14,7 @@ from ciuic_operator import planner
 from ciuic_operator.core.model import DeletePod, Node, World
 from ciuic_operator.core.status import timestamp
 from ciuic_operator.diagnosis.heartbeats import Cut, cut, lost_pods, ring
-from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 
 
@@ -197,7 +197,7 @@ def test_a_node_whose_other_pods_are_heard_is_not_left() -> None:
 @pytest.mark.parametrize(("unheard", "looked"), [(5.0, False), (7.0, True)])
 def test_free_nodes_are_looked_for_before_a_pod_can_be_called_lost(unheard: float, looked: bool) -> None:
     """Or the new pod of the first one that is lost would go where the old one was."""
-    assert looks_elsewhere(ring_of(2, {1: unheard}, {1: unheard})) == looked
+    assert needs_free_nodes(ring_of(2, {1: unheard}, {1: unheard})) == looked
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ class Verdict(enum.StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choice:
+class Selection:
     """The result of checkpoint selection: start, wait or fail. A start without `checkpoint` begins at step 0."""
 
     verdict: Verdict
@@ -32,22 +32,22 @@ class Choice:
     checkpoint: CheckpointId | None = None
 
 
-def known_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
+def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
     """Merge the attempt records from the status and from S3. The status takes precedence because it is written first."""
     links = {link.attempt: link for link in (run.attempts if run else ())}
     for link in status.lineage:
         restored = CheckpointId(link.restored.step, link.restored.attempt) if link.restored else None
-        skips = tuple(Skip(first=one.first, end=one.end, rate_factor=one.rate_factor) for one in link.skips)
+        skips = tuple(Skip(first=skip.first, end=skip.end, rate_factor=skip.rate_factor) for skip in link.skips)
         links[link.attempt] = Attempt(attempt=link.attempt, parent=link.parent, restored=restored, skips=skips)
     return tuple(links[number] for number in sorted(links))
 
 
-def as_skipped(skip: Skip) -> SkippedSamples:
+def to_skipped_samples(skip: Skip) -> SkippedSamples:
     """Convert a range of skipped samples from its wire format to its status format."""
     return SkippedSamples(first=skip.first, end=skip.end, rate_factor=skip.rate_factor)
 
 
-def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:
+def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:
     """Return the fastest source of a slot's checkpoint shards: local memory, a peer replica or S3.
 
     A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only S3, and would report
@@ -55,112 +55,118 @@ def tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nod
     """
     if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
-    keeper = reports.get((slot + 1) % nodes)
-    return Tier.PEER if keeper is None or checkpoint in keeper.replica_checkpoints else Tier.S3
+    peer = reports.get((slot + 1) % nodes)
+    return Tier.PEER if peer is None or checkpoint in peer.replica_checkpoints else Tier.S3
 
 
-def quarantined(status: JobStatus) -> set[CheckpointId]:
+def get_quarantined(status: JobStatus) -> set[CheckpointId]:
     """Return the checkpoints that are quarantined because restoring them failed."""
-    return {CheckpointId(bad.step, bad.attempt) for bad in status.quarantined}
+    return {CheckpointId(entry.step, entry.attempt) for entry in status.quarantined}
 
 
-def sound_copies(status: JobStatus, reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
+def find_usable_snapshots(status: JobStatus, reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
     """Return the snapshots that are complete in the pods' memory and are not quarantined."""
-    return in_memories(reports, nodes) - quarantined(status)
+    return find_complete_snapshots(reports, nodes) - get_quarantined(status)
 
 
-def in_memories(reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
+def find_complete_snapshots(reports: Mapping[int, Report], nodes: int) -> set[CheckpointId]:
     """Return the snapshots for which every slot's shards exist in local memory or as a peer replica."""
-    everywhere = _within_reach(reports, nodes, 0)
+    snapshots = _find_slot_snapshots(reports, nodes, 0)
     for slot in range(1, nodes):
-        if not everywhere:
+        if not snapshots:
             break
-        own = reports.get(slot)
-        if own is None or not everywhere.issubset(
-            own.local_checkpoints
+        report = reports.get(slot)
+        if report is None or not snapshots.issubset(
+            report.local_checkpoints
         ):  # Usually all shards are local, so this is skipped.
-            everywhere &= _within_reach(reports, nodes, slot)
-    return everywhere
+            snapshots &= _find_slot_snapshots(reports, nodes, slot)
+    return snapshots
 
 
-def _within_reach(reports: Mapping[int, Report], nodes: int, slot: int) -> set[CheckpointId]:
-    own, keeper = reports.get(slot), reports.get((slot + 1) % nodes)
-    here = {*own.local_checkpoints} if own is not None else set()
-    return here | {*keeper.replica_checkpoints} if keeper is not None else here
+def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -> set[CheckpointId]:
+    report, peer = reports.get(slot), reports.get((slot + 1) % nodes)
+    local = {*report.local_checkpoints} if report is not None else set()
+    return local | {*peer.replica_checkpoints} if peer is not None else local
 
 
-def choose(status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool) -> Choice:
+def select_checkpoint(status: JobStatus, reports: dict[int, Report], nodes: int, has_store: bool) -> Selection:
     """Select the checkpoint to restore, or decide that the job must wait for S3 or fail.
 
     `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
     """
     run = reports[0].run
     store = run.store if run is not None else None
-    attempts = known_attempts(status, run)
-    bad = quarantined(status)
-    manifests = set(run.manifests) - bad if run is not None and has_store and store is StoreState.OK else set()
-    everywhere = sound_copies(status, reports, nodes)
-    usable = manifests | everywhere
-    mine = filter_by_lineage(usable, status.parent, attempts) if status.parent is not None else []
-    limit = status.rollback.to_step if status.rollback is not None else None
-    sound = [checkpoint for checkpoint in mine if limit is None or checkpoint.step <= limit]
-    newest = next(iter(sound), None)
+    attempts = merge_attempts(status, run)
+    unusable = get_quarantined(status)
+    manifests = set(run.manifests) - unusable if run is not None and has_store and store is StoreState.OK else set()
+    snapshots = find_usable_snapshots(status, reports, nodes)
+    usable = manifests | snapshots
+    candidates = filter_by_lineage(usable, status.parent, attempts) if status.parent is not None else []
+    max_step = status.rollback.to_step if status.rollback is not None else None
+    eligible = [checkpoint for checkpoint in candidates if max_step is None or checkpoint.step <= max_step]
+    newest = next(iter(eligible), None)
     committed = status.last_committed
 
     if has_store and store is not StoreState.OK:
-        needed = committed.step if committed is not None and _counts(committed, status, attempts) else 0
-        if limit is not None:
-            needed = min(needed, limit)
-        if newest is not None and newest.step >= needed:
-            return _start(newest, _where(newest, reports, nodes), refused=())
-        why = run.message if run is not None and run.message else "the agent in slot 0 has not connected to it yet"
+        required_step = committed.step if committed is not None and _is_on_lineage(committed, status, attempts) else 0
+        if max_step is not None:
+            required_step = min(required_step, max_step)
+        if newest is not None and newest.step >= required_step:
+            return _start_from(newest, _describe_source(newest, reports, nodes), refused=())
+        cause = run.message if run is not None and run.message else "the agent in slot 0 has not connected to it yet"
         reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        message = join_sentences(f"Training cannot resume until checkpoint storage is available: {why}")
-        return Choice(verdict=Verdict.WAIT, reason=reason, message=message)
-    newest = newest or next(reversed(mine), None)
+        message = join_sentences(f"Training cannot resume until checkpoint storage is available: {cause}")
+        return Selection(verdict=Verdict.WAIT, reason=reason, message=message)
+    newest = newest or next(reversed(candidates), None)
     refused = run.refused if run is not None else ()
     if newest is not None:
-        skipped = limit is None and committed is not None and committed.step > newest.step
-        remark = "A newer checkpoint was committed but cannot be used." if skipped else ""
-        return _start(newest, _where(newest, reports, nodes), refused, remark)
-    if (left := _given_up(manifests, status, attempts)) is not None:
-        return _start(left, "S3", refused, "The job had rolled back past this checkpoint, but no older one remains.")
+        skipped = max_step is None and committed is not None and committed.step > newest.step
+        note = "A newer checkpoint was committed but cannot be used." if skipped else ""
+        return _start_from(newest, _describe_source(newest, reports, nodes), refused, note)
+    if (abandoned := _find_abandoned_checkpoint(manifests, status, attempts)) is not None:
+        return _start_from(
+            abandoned, "S3", refused, "The job had rolled back past this checkpoint, but no older one remains."
+        )
     # An attempt record in S3 tells a new job that checkpoints existed. A restarting job relies on its status instead, because
     # it may have been interrupted between writing the record and committing the checkpoint.
-    older = run is not None and bool(run.attempts) and status.parent is None
-    if committed is not None or older or (run is not None and (run.refused or bad & {*run.manifests})):
-        what = _what_was(status, run)
-        details = _why_none(status, run)
+    has_earlier_attempts = run is not None and bool(run.attempts) and status.parent is None
+    if (
+        committed is not None
+        or has_earlier_attempts
+        or (run is not None and (run.refused or unusable & {*run.manifests}))
+    ):
+        summary = _describe_lost_checkpoints(status, run)
+        details = _describe_restore_errors(status, run)
         message = (
-            f"{what}, but no checkpoint can be restored ({details}). Recover the checkpoint files and recreate the job,"
+            f"{summary}, but no checkpoint can be restored ({details}). Recover the checkpoint files and recreate the job,"
             " or choose another checkpoint.run to start from step 0."
         )
-        return Choice(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
+        return Selection(verdict=Verdict.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
     if not has_store:
         verb = "Restarting" if status.parent is not None else "Starting"
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
-        return Choice(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
+        return Selection(verdict=Verdict.START, reason=Reason.SCRIPT_STARTED, message=message)
     if status.parent is not None:
         message = "No checkpoint is available in S3 or in memory yet. Restarting from step 0."
-        return Choice(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return Choice(verdict=Verdict.START, reason=Reason.FIRST_START, message="Starting a new run from step 0.")
+        return Selection(verdict=Verdict.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
+    return Selection(verdict=Verdict.START, reason=Reason.FIRST_START, message="Starting a new run from step 0.")
 
 
-def _counts(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
+def _is_on_lineage(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
     """Return whether a committed checkpoint is still on the lineage, which a rollback may have changed."""
     checkpoint = CheckpointId(committed.step, committed.attempt)
     return status.parent is not None and is_on_lineage(checkpoint, status.parent, attempts)
 
 
-def _given_up(
+def _find_abandoned_checkpoint(
     manifests: Collection[CheckpointId], status: JobStatus, attempts: Sequence[Attempt]
 ) -> CheckpointId | None:
     """Return the oldest checkpoint that a rollback abandoned, as a last resort. It is the least likely to have diverged."""
-    line = find_fork_steps(status.parent, attempts) if status.parent is not None else {}
-    return min((checkpoint for checkpoint in manifests if checkpoint.attempt in line), default=None)
+    ancestors = find_fork_steps(status.parent, attempts) if status.parent is not None else {}
+    return min((checkpoint for checkpoint in manifests if checkpoint.attempt in ancestors), default=None)
 
 
-def _what_was(status: JobStatus, run: RunState | None) -> str:
+def _describe_lost_checkpoints(status: JobStatus, run: RunState | None) -> str:
     if status.last_committed is not None:
         return f"Checkpoint {status.last_committed.step}.a{status.last_committed.attempt} was committed"
     if run is not None and run.attempts and not run.refused:
@@ -168,28 +174,28 @@ def _what_was(status: JobStatus, run: RunState | None) -> str:
     return "The run has checkpoints"
 
 
-def _why_none(status: JobStatus, run: RunState | None) -> str:
+def _describe_restore_errors(status: JobStatus, run: RunState | None) -> str:
     refused = list(run.refused) if run is not None else []
-    broken = [f"{entry.step}.a{entry.attempt} cannot be read" for entry in reversed(status.quarantined)]
-    if broken:
-        broken.append(f"last error: {status.quarantined[-1].message}")
-    return "; ".join([*broken, *refused]) or "S3 has no usable checkpoint"
+    errors = [f"{entry.step}.a{entry.attempt} cannot be read" for entry in reversed(status.quarantined)]
+    if errors:
+        errors.append(f"last error: {status.quarantined[-1].message}")
+    return "; ".join([*errors, *refused]) or "S3 has no usable checkpoint"
 
 
-def _where(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> str:
+def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> str:
     """Describe where a checkpoint is restored from. The source is "S3" if any slot has to download its shards."""
-    tiers = {slot: tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
+    tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.S3 in tiers.values():
         return "S3"
-    beside = [str(slot) for slot, one in tiers.items() if one == Tier.PEER]
-    if not beside:
+    peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
+    if not peer_slots:
         return Tier.MEMORY
-    slots = f"slot {beside[0]}" if len(beside) == 1 else f"slots {', '.join(beside[:8])}"
+    slots = f"slot {peer_slots[0]}" if len(peer_slots) == 1 else f"slots {', '.join(peer_slots[:8])}"
     return f"memory, using peer replicas for {slots}"
 
 
-def _start(checkpoint: CheckpointId, where: str, refused: tuple[str, ...], remark: str = "") -> Choice:
+def _start_from(checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = "") -> Selection:
     if refused:
-        remark = f"Skipped unusable checkpoints: {'; '.join(refused)}"
-    message = join_sentences(f"Resuming from step {checkpoint.step} (checkpoint {checkpoint}, from {where}).", remark)
-    return Choice(verdict=Verdict.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint)
+        note = f"Skipped unusable checkpoints: {'; '.join(refused)}"
+    message = join_sentences(f"Resuming from step {checkpoint.step} (checkpoint {checkpoint}, from {source}).", note)
+    return Selection(verdict=Verdict.START, reason=Reason.RESTORING, message=message, checkpoint=checkpoint)

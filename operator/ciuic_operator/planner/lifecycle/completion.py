@@ -10,48 +10,50 @@ from ciuic_operator.core.plan_builders import fail, keep_state, say, settled
 from ciuic_operator.core.status import changed, has_made_progress, seconds_since, timestamp
 from ciuic_operator.diagnosis.faults import Fault, faults, is_ending
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, unreachable_pods
-from ciuic_operator.planner.checkpoints.flush import finish_seconds
-from ciuic_operator.planner.checkpoints.selection import known_attempts
+from ciuic_operator.planner.checkpoints.flush import final_upload_seconds
+from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.messages import format_all_ranks, join_sentences
-from ciuic_operator.planner.recovery.failure_policy import restart
-from ciuic_operator.planner.recovery.hang import standstill
+from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
+from ciuic_operator.planner.recovery.hang import find_stall
 
-FINISH_LIMIT_SECONDS = 30.0
+EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted."""
 
 
-def deleting(world: World) -> Plan:
+def handle_deletion(world: World) -> Plan:
     """Take no action for a job that is being deleted. Kubernetes garbage-collects its pods through owner references."""
     status = world.job.status
     return Plan(reason=Reason.POD_DELETED, message="The job is being deleted.", status=status, recheck_after=3600.0)
 
 
-def finished(world: World) -> Plan:
+def clean_up_finished_job(world: World) -> Plan:
     """Apply the pod cleanup policy and the TTL to a finished job.
 
     Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout.
     """
     job, status = world.job, world.job.status
-    over = seconds_since(status.completion_time, world.now)
-    ttl, clean = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
+    elapsed_seconds = seconds_since(status.completion_time, world.now)
+    ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
     actions: list[Action] = []
-    uploads = over <= finish_seconds(status) and any(_uploads(world, pod) for pod in world.living)
-    if ttl is not None and over >= ttl and not uploads:
+    is_uploading = elapsed_seconds <= final_upload_seconds(status) and any(
+        _is_uploading(world, pod) for pod in world.living
+    )
+    if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())
     for pod in world.pods:
-        ended = pod.phase in ("Succeeded", "Failed")
-        patience = FINISH_LIMIT_SECONDS + (finish_seconds(status) if _uploads(world, pod) else 0)
-        lingers = clean is not CleanPodPolicy.NONE and not ended and over > patience
-        if not pod.deleting and ((clean is CleanPodPolicy.ALL and ended) or lingers):
+        has_exited = pod.phase in ("Succeeded", "Failed")
+        timeout_seconds = EXIT_TIMEOUT_SECONDS + (final_upload_seconds(status) if _is_uploading(world, pod) else 0)
+        is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and elapsed_seconds > timeout_seconds
+        if not pod.deleting and ((policy is CleanPodPolicy.ALL and has_exited) or is_overdue):
             actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has finished"))
-    living = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
-    recheck = FINISH_LIMIT_SECONDS / 2 if living else 3600.0
+    has_active_pods = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
+    recheck = EXIT_TIMEOUT_SECONDS / 2 if has_active_pods else 3600.0
     if ttl is not None:
-        recheck = min(recheck, max(ttl - over, 1.0))
+        recheck = min(recheck, max(ttl - elapsed_seconds, 1.0))
     return keep_state(world, actions=tuple(actions), recheck_after=recheck)
 
 
-def _uploads(world: World, pod: Pod) -> bool:
+def _is_uploading(world: World, pod: Pod) -> bool:
     """Return whether a pod may still be uploading. This is assumed while agents reconnect after an operator restart."""
     agent = world.agents.get(pod.uid)
     if agent is None or agent.heard_seconds_ago >= UNREACHABLE_SECONDS:
@@ -59,36 +61,40 @@ def _uploads(world: World, pod: Pod) -> bool:
     return not agent.report.uploads_done
 
 
-def past_deadline(world: World) -> Plan | None:
+def enforce_deadlines(world: World) -> Plan | None:
     """Fail a job that has exceeded its active deadline or its startup deadline."""
     status, policy = world.job.status, world.job.spec.run_policy
-    age = seconds_since(status.start_time, world.now)
-    if policy.active_deadline_seconds is not None and age > policy.active_deadline_seconds:
-        message = f"The job ran for {int(age)} s, which exceeds runPolicy.activeDeadlineSeconds."
+    age_seconds = seconds_since(status.start_time, world.now)
+    if policy.active_deadline_seconds is not None and age_seconds > policy.active_deadline_seconds:
+        message = f"The job ran for {int(age_seconds)} s, which exceeds runPolicy.activeDeadlineSeconds."
         return fail(world, status, Reason.DEADLINE_EXCEEDED, message)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
-    if limit is not None and status.state is State.PENDING and age > limit and not has_made_progress(status):
-        summary = f"The pods were not ready after {int(age)} s, which exceeds runPolicy.startupDeadlineSeconds."
+    if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_made_progress(status):
+        summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
         message = join_sentences(summary, status.message)
         return fail(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
     return None
 
 
-def succeeded(world: World) -> Plan | None:
+def complete_job(world: World) -> Plan | None:
     """Complete the job once training has finished and its final checkpoint is committed to S3."""
     status, reports = world.job.status, world.reports
     steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
-    if 0 < steps <= _safe_step(world):
-        found = faults(world)
-        if (found and not any(fault.checkpoint for fault in found)) or standstill(world) or unreachable_pods(world):
+    if 0 < steps <= _get_committed_step(world):
+        detected = faults(world)
+        if (
+            (detected and not any(fault.checkpoint for fault in detected))
+            or find_stall(world)
+            or unreachable_pods(world)
+        ):
             # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
-            return _complete(world, "Training finished and the final checkpoint is in S3.")
+            return _mark_complete(world, "Training finished and the final checkpoint is in S3.")
     if len(reports) < world.job.spec.nodes:
         return None
     if not steps and any(is_ending(world, pod) for pod in world.current.values()):
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
-    if not all(_ended_well(report, status.attempt, steps) for report in reports.values()):
+    if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None
     if not all(report.uploads_done for report in reports.values()):
         message = "All ranks exited successfully. Uploading the final checkpoint."
@@ -99,28 +105,28 @@ def succeeded(world: World) -> Plan | None:
             f"All ranks exited successfully after step {steps}, but the last checkpoint in S3 is at step {committed}."
         )
         fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, message=message, fingerprint="last checkpoint")
-        return restart(world, status, fault)
-    return _complete(world, f"{format_all_ranks(world.job.spec.world_size)} exited successfully.")
+        return restart_or_fail(world, status, fault)
+    return _mark_complete(world, f"{format_all_ranks(world.job.spec.world_size)} exited successfully.")
 
 
-def _safe_step(world: World) -> int:
+def _get_committed_step(world: World) -> int:
     """Return the step of the last committed checkpoint, or 0 if there is none or a rollback abandoned it."""
     committed, reports = world.job.status.last_committed, world.reports
     if committed is None:
         return 0
-    attempts = known_attempts(world.job.status, reports[0].run if 0 in reports else None)
-    mine = is_on_lineage(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
-    return committed.step if mine else 0
+    attempts = merge_attempts(world.job.status, reports[0].run if 0 in reports else None)
+    is_ancestor = is_on_lineage(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
+    return committed.step if is_ancestor else 0
 
 
-def _complete(world: World, message: str) -> Plan:
+def _mark_complete(world: World, message: str) -> Plan:
     status = changed(settled(world, world.job.status), completion_time=timestamp(world.now))
     if status.last_committed is not None:
         message += f" The last checkpoint is at step {status.last_committed.step}."
     return say(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
 
 
-def _ended_well(report: Report, attempt: int, steps: int) -> bool:
+def _has_succeeded(report: Report, attempt: int, steps: int) -> bool:
     ranks = report.ranks
-    ended = report.attempt == attempt and report.state is AgentState.EXITED
-    return ended and bool(ranks) and all(rank.exit_code == 0 and rank.step >= steps for rank in ranks)
+    has_exited = report.attempt == attempt and report.state is AgentState.EXITED
+    return has_exited and bool(ranks) and all(rank.exit_code == 0 and rank.step >= steps for rank in ranks)

@@ -12,21 +12,25 @@ from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Pe
 from ciuic_operator.core.model import World
 from ciuic_operator.diagnosis.heartbeats import distances
 from ciuic_operator.diagnosis.log_rules import followed
-from ciuic_operator.planner.checkpoints.flush import ending, finish_seconds, wanted
-from ciuic_operator.planner.checkpoints.selection import known_attempts, tier
+from ciuic_operator.planner.checkpoints.flush import (
+    final_upload_seconds,
+    find_terminating_agents,
+    select_snapshot_to_flush,
+)
+from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
 from ciuic_operator.pods.builder import grace_seconds, memory_peers
 
 from .suspend import STOP_SECONDS
 
 
-def directives(world: World, status: JobStatus) -> dict[str, Directive]:
+def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     """Build the directives for active pods, spares and terminating pods that must upload a snapshot, keyed by pod UID.
 
     `status` must be persisted before the directives are sent.
     """
-    first = world.reports.get(0)
-    rendezvous = first.rendezvous if first is not None and first.attempt == status.attempt else None
-    common = _common(world, status, rendezvous or "")
+    leader = world.reports.get(0)
+    rendezvous = leader.rendezvous if leader is not None and leader.attempt == status.attempt else None
+    common = _build_common_directive(world, status, rendezvous or "")
     checkpoint = None
     if status.ranks_started and status.restored is not None:
         checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
@@ -40,34 +44,36 @@ def directives(world: World, status: JobStatus) -> dict[str, Directive]:
         }
     restores = {}
     if checkpoint is not None:
-        restores = {slot: Restore(checkpoint=checkpoint, tier=tier(checkpoint, slot, reports, nodes)) for slot in slots}
-    beside = _neighbours(world)
-    told = {
-        pod.uid: replace(common, slot=slot, restore=restores.get(slot), peers=beside.get(slot, ()))
+        restores = {
+            slot: Restore(checkpoint=checkpoint, tier=select_tier(checkpoint, slot, reports, nodes)) for slot in slots
+        }
+    peers = _assign_peers(world)
+    by_pod = {
+        pod.uid: replace(common, slot=slot, restore=restores.get(slot), peers=peers.get(slot, ()))
         for slot, pod in slots.items()
     }
     if 0 in slots:
-        told[slots[0].uid] = replace(told[slots[0].uid], claim=_claims(world, status))
+        by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world, status))
     if common.save is not None:
-        claims = _claims(world, status)
-        told |= {
-            agent.pod_uid: replace(common, run=False, slot=slot, claim=claims and slot == 0)
-            for slot, agent in ending(world).items()
+        should_claim = _should_claim_run(world, status)
+        by_pod |= {
+            agent.pod_uid: replace(common, run=False, slot=slot, claim=should_claim and slot == 0)
+            for slot, agent in find_terminating_agents(world).items()
             if slot not in slots
         }
-    waits = Directive(attempt=status.attempt, run=False, slot=SPARE, finish=common.finish)
-    return told | {pod.uid: waits for pod in world.spares}
+    spare_directive = Directive(attempt=status.attempt, run=False, slot=SPARE, finish=common.finish)
+    return by_pod | {pod.uid: spare_directive for pod in world.spares}
 
 
-def _claims(world: World, status: JobStatus) -> bool:
+def _should_claim_run(world: World, status: JobStatus) -> bool:
     """Return whether the agent in slot 0 should record in S3 that this job owns the run."""
     return status.attempt > 0 and world.job.has_store
 
 
-def _neighbours(world: World) -> dict[int, tuple[Peer, ...]]:
+def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     """Return the peers of each slot in the heartbeat ring."""
     current, reports, nodes = world.current, world.reports, world.job.spec.nodes
-    known = [
+    ring = [
         Peer(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
         if (pod := current.get(slot)) is not None
         else None
@@ -76,55 +82,55 @@ def _neighbours(world: World) -> dict[int, tuple[Peer, ...]]:
     if nodes == 1:
         return {0: ()}
     # Rotating the whole list is faster than a lookup per slot, which matters with thousands of slots.
-    beside = zip(*(known[away:] + known[:away] for away in distances(nodes)), strict=True)
-    return {slot: tuple(filter(None, found)) if None in found else found for slot, found in enumerate(beside)}
+    peers_by_slot = zip(*(ring[offset:] + ring[:offset] for offset in distances(nodes)), strict=True)
+    return {slot: tuple(filter(None, peers)) if None in peers else peers for slot, peers in enumerate(peers_by_slot)}
 
 
-def _common(world: World, status: JobStatus, rendezvous: str) -> Directive:
+def _build_common_directive(world: World, status: JobStatus, rendezvous: str) -> Directive:
     """Build the part of the agent directive that is the same for all slots."""
     job = world.job
     checkpoint = job.spec.checkpoint
-    first = world.reports.get(0)
-    run = first.run if first is not None else None
-    over = status.state in TERMINAL
+    leader = world.reports.get(0)
+    run = leader.run if leader is not None else None
+    is_finished = status.state in TERMINAL
     suspending = status.state in (State.SUSPENDING, State.SUSPENDED)
-    finish = over and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
+    finish = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
     if suspending:
         grace_period_seconds = STOP_SECONDS
     elif finish:
-        grace_period_seconds = finish_seconds(status)
+        grace_period_seconds = final_upload_seconds(status)
     else:
         grace_period_seconds = grace_seconds(job)
     return Directive(
         attempt=status.attempt,
-        run=status.ranks_started and not over and not suspending,
+        run=status.ranks_started and not is_finished and not suspending,
         slot=SPARE,
         parent=status.parent,
         rendezvous=rendezvous,
-        lineage=known_attempts(status, run)[-32:],
-        take_over=takeable(world, run.owner if run is not None else None),
-        stop=status.ranks_started and (suspending or (over and not finish)),
+        lineage=merge_attempts(status, run)[-32:],
+        take_over=get_takeover_uid(world, run.owner if run is not None else None),
+        stop=status.ranks_started and (suspending or (is_finished and not finish)),
         grace_seconds=grace_period_seconds,
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
         if checkpoint
         else RetentionPolicy(),
-        save=wanted(world, status),
+        save=select_snapshot_to_flush(world, status),
         diagnostics_request_id=status.diagnostics_request_id if status.diagnostics_request_time is not None else 0,
         log_patterns=tuple(
             LogPattern(name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", report_absence=rule.waits)
             for rule in followed(job)
         ),
-        token=_token(world, status.attempt) if memory_peers(job) else "",
+        token=_derive_peer_token(world, status.attempt) if memory_peers(job) else "",
         finish=finish,
     )
 
 
-def _token(world: World, attempt: int) -> str:
+def _derive_peer_token(world: World, attempt: int) -> str:
     """Derive the secret token with which an attempt's agents authenticate to each other. It survives operator restarts."""
     return hmac.new(world.secret, f"{world.job.uid}/{attempt}".encode(), "sha256").hexdigest()
 
 
-def takeable(world: World, owner: Owner | None) -> str:
+def get_takeover_uid(world: World, owner: Owner | None) -> str:
     """Return the UID of the run's owner if this job may take the run over, or an empty string."""
     if owner is None or owner.uid == world.job.uid or lacks_takeover_annotation(world, owner):
         return ""

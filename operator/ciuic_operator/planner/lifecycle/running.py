@@ -12,57 +12,62 @@ from ciuic_operator.core.status import (
 )
 from ciuic_operator.diagnosis.heartbeats import seconds_to_silence, unheard_pods
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS
-from ciuic_operator.planner.recovery.failure_policy import PROVEN_SECONDS
-from ciuic_operator.planner.recovery.hang import may_last, seconds_to_limit
+from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
+from ciuic_operator.planner.recovery.hang import may_still_be_stalled, seconds_until_stall
 
 RECHECK_SECONDS = 5.0
-SOON_SECONDS = 0.5
+MIN_RECHECK_SECONDS = 0.5
 
 
-def running(world: World) -> Plan:
+def report_running(world: World) -> Plan:
     """Report the progress of a job that has no known fault. Missing reports alone never cause a restart."""
     status = world.job.status
-    if world.reconnecting or may_last(world):
+    if world.reconnecting or may_still_be_stalled(world):
         return keep_state(world)
     if (
         status.diagnostics_request_time is not None
     ):  # The stall has cleared. A later failure must not reuse its diagnostics.
         status = changed(status, diagnostics_request_id=status.diagnostics_request_id + 1)
     status = settled(world, status)
-    if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= PROVEN_SECONDS:
+    if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= MIN_UPTIME_SECONDS:
         status = changed(status, min_uptime_reached=True)
-    if status.state is State.RUNNING or _is_moving(world, status):
-        message = f"{_who(world)} (attempt {status.attempt})."
-        soon = min(seconds_to_limit(world), seconds_to_silence(world))
-        recheck_after = min(RECHECK_SECONDS, max(SOON_SECONDS, soon))
+    if status.state is State.RUNNING or _has_started_training(world, status):
+        message = f"{_describe_training_ranks(world)} (attempt {status.attempt})."
+        next_timeout_seconds = min(seconds_until_stall(world), seconds_to_silence(world))
+        recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
         return say(
-            world, _recovered(world, status), State.RUNNING, Reason.TRAINING, message, recheck_after=recheck_after
+            world,
+            _record_recovery_time(world, status),
+            State.RUNNING,
+            Reason.TRAINING,
+            message,
+            recheck_after=recheck_after,
         )
     reason, message = Reason.parse(status.reason), status.message
-    if waits := _waits_for_checkpoint(world):
-        reason, message = Reason.WAITING_FOR_CHECKPOINT, waits
+    if restore_wait := _describe_restore_wait(world):
+        reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
     elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # The wait has ended.
         reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
     return say(world, status, status.state, reason, message, recheck_after=5.0)
 
 
-def _who(world: World) -> str:
-    ranks, unheard = world.job.spec.world_size, len(unheard_pods(world))
-    if not unheard:
+def _describe_training_ranks(world: World) -> str:
+    ranks, unreachable = world.job.spec.world_size, len(unheard_pods(world))
+    if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
-    return f"{ranks - unheard * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
+    return f"{ranks - unreachable * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
 
 
-def _waits_for_checkpoint(world: World) -> str:
+def _describe_restore_wait(world: World) -> str:
     """Describe the first pod whose checkpoint restore has been blocked for over a minute, or return an empty string."""
     for slot, report in sorted(world.reports.items()):
-        waits = report.restore_wait
-        if waits is not None and waits.seconds > STALE_SECONDS:
-            return f"Training has not started yet: {waits.message} ({world.current[slot].place})."
+        restore_wait = report.restore_wait
+        if restore_wait is not None and restore_wait.seconds > STALE_SECONDS:
+            return f"Training has not started yet: {restore_wait.message} ({world.current[slot].place})."
     return ""
 
 
-def _is_moving(world: World, status: JobStatus) -> bool:
+def _has_started_training(world: World, status: JobStatus) -> bool:
     """Return whether all pods have launched their ranks and, with the built-in trainer, a new step has completed."""
     reports = world.reports
     ready = (AgentState.RUNNING, AgentState.EXITED)
@@ -73,11 +78,11 @@ def _is_moving(world: World, status: JobStatus) -> bool:
     if world.job.spec.training is None:
         return True
     start = status.restored.step if status.restored else 0
-    ended = all(report.state is AgentState.EXITED for report in reports.values())
-    return ended or any(rank.step > start for report in reports.values() for rank in report.ranks)
+    all_exited = all(report.state is AgentState.EXITED for report in reports.values())
+    return all_exited or any(rank.step > start for report in reports.values() for rank in report.ranks)
 
 
-def _recovered(world: World, status: JobStatus) -> JobStatus:
+def _record_recovery_time(world: World, status: JobStatus) -> JobStatus:
     failure = status.last_failure
     if failure is None or failure.recovered_seconds is not None:
         return status

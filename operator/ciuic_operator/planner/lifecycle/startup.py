@@ -9,24 +9,24 @@ from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, 
 from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import fail, say, starting_state, waits
 from ciuic_operator.core.status import changed, with_link
-from ciuic_operator.planner.checkpoints.selection import Verdict, as_skipped, choose, known_attempts
+from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
 from ciuic_operator.planner.messages import join_sentences
-from ciuic_operator.planner.placement.preflight import unfit
+from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
 
-from .directives import lacks_takeover_annotation, takeable
+from .directives import get_takeover_uid, lacks_takeover_annotation
 
-SOON_SECONDS = 1
+STUCK_POD_GRACE_SECONDS = 1
 """This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod object
 immediately, and a replacement on the same node could be assigned GPUs that are still in use."""
 
 
-def first_attempt(world: World) -> Plan | None:
+def prepare_first_attempt(world: World) -> Plan | None:
     """Check that a new job may use its checkpoint run, and number its first attempt above all earlier ones of that run."""
     job, status = world.job, world.job.status
     if status.attempt > 0:
         return None
     if job.spec.checkpoint is None or not job.has_store:
-        return _number_first(world, run=None)
+        return _number_first_attempt(world, run=None)
     agent = world.heard.get(0)
     if agent is None or not agent.connected or agent.report.run is None:
         return None
@@ -37,7 +37,7 @@ def first_attempt(world: World) -> Plan | None:
         )
     if run.store is StoreState.REFUSED:
         return waits(world, Reason.STORE_REFUSED, join_sentences(run.message))
-    refusal = _owned_by_other(world, run)
+    refusal = _check_run_owner(world, run)
     if refusal is not None:
         return refusal
     if run.manifests or run.refused:
@@ -46,19 +46,19 @@ def first_attempt(world: World) -> Plan | None:
             return fail(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
         training = job.spec.training
         if run.compatibility_key and training is not None:
-            differs = difference(run.compatibility_key, contract(training))
-            if differs:
+            mismatch = difference(run.compatibility_key, contract(training))
+            if mismatch:
                 message = (
-                    f"The run's checkpoints are incompatible with this job: {differs}. Choose another checkpoint.run."
+                    f"The run's checkpoints are incompatible with this job: {mismatch}. Choose another checkpoint.run."
                 )
                 return fail(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
-    return _number_first(world, run)
+    return _number_first_attempt(world, run)
 
 
-def _owned_by_other(world: World, run: RunState) -> Plan | None:
+def _check_run_owner(world: World, run: RunState) -> Plan | None:
     """Return a plan that waits if another job owns the checkpoint run and this job may not take it over."""
     owner = run.owner
-    if owner is None or owner.uid == world.job.uid or takeable(world, owner):
+    if owner is None or owner.uid == world.job.uid or get_takeover_uid(world, owner):
         return None
     if lacks_takeover_annotation(world, owner):
         scope = "namespace" if owner.cluster == world.cluster else "cluster"
@@ -81,24 +81,24 @@ def _owned_by_other(world: World, run: RunState) -> Plan | None:
     return waits(world, Reason.RUN_OWNED, message)
 
 
-def _number_first(world: World, run: RunState | None) -> Plan:
+def _number_first_attempt(world: World, run: RunState | None) -> Plan:
     status = world.job.status
-    seen = [report.attempt for report in world.reports.values()]
+    used_numbers = [report.attempt for report in world.reports.values()]
     parent: int | None = None
     if run is not None:
-        wrote = [*(link.attempt for link in run.attempts), *(checkpoint.attempt for checkpoint in run.manifests)]
-        seen += [run.owner.attempt if run.owner else 0, run.highest_attempt, *wrote]
+        writers = [*(link.attempt for link in run.attempts), *(checkpoint.attempt for checkpoint in run.manifests)]
+        used_numbers += [run.owner.attempt if run.owner else 0, run.highest_attempt, *writers]
         if run.manifests or run.refused:
             # Manifests count as well as attempt records, because a partially copied run may lack some records.
             # Records without manifests set no parent: deleted checkpoints would look as if they had never been written.
-            parent = max(wrote, default=None)
+            parent = max(writers, default=None)
         # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
-        written = (report.upload.committed for report in world.reports.values())
-        parent = max([one.attempt for one in written if one is not None], default=parent)
-    status = changed(status, attempt=max([0, *seen]) + 1, parent=parent)
+        committed = (report.upload.committed for report in world.reports.values())
+        parent = max([commit.attempt for commit in committed if commit is not None], default=parent)
+    status = changed(status, attempt=max([0, *used_numbers]) + 1, parent=parent)
     if run is not None:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
-        status = changed(status, lineage=tuple(_as_link(link) for link in links))
+        status = changed(status, lineage=tuple(_to_lineage_link(link) for link in links))
     return say(
         world,
         status,
@@ -110,14 +110,17 @@ def _number_first(world: World, run: RunState | None) -> Plan:
     )
 
 
-def _as_link(link: Attempt) -> LineageLink:
+def _to_lineage_link(link: Attempt) -> LineageLink:
     restored = CheckpointRef(step=link.restored.step, attempt=link.restored.attempt) if link.restored else None
     return LineageLink(
-        attempt=link.attempt, parent=link.parent, restored=restored, skips=tuple(as_skipped(s) for s in link.skips)
+        attempt=link.attempt,
+        parent=link.parent,
+        restored=restored,
+        skips=tuple(to_skipped_samples(skip) for skip in link.skips),
     )
 
 
-def quiescing(world: World) -> Plan | None:
+def wait_for_quiescence(world: World) -> Plan | None:
     """Wait until every agent reports that its old ranks have exited and its preflight checks have passed."""
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
@@ -130,28 +133,30 @@ def quiescing(world: World) -> Plan | None:
     ]
     if stuck:
         actions = tuple(
-            DeletePod(name=pod.name, uid=pod.uid, grace_seconds=SOON_SECONDS, why="its old ranks cannot be killed")
+            DeletePod(
+                name=pod.name, uid=pod.uid, grace_seconds=STUCK_POD_GRACE_SECONDS, why="its old ranks cannot be killed"
+            )
             for pod in stuck
         )
         message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
         return say(world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0)
-    late = [slot for slot, report in reports.items() if not _is_quiet(report, status.attempt)]
-    if not late:
-        return unfit(world)
-    message = f"Waiting for slot {late[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
+    pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, status.attempt)]
+    if not pending_slots:
+        return handle_unhealthy_pods(world)
+    message = f"Waiting for slot {pending_slots[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
     return say(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
 
-def _is_quiet(report: Report, attempt: int) -> bool:
+def _is_quiesced(report: Report, attempt: int) -> bool:
     return report.attempt == attempt and report.state is AgentState.QUIESCED and report.preflight is not None
 
 
-def release(world: World) -> Plan:
+def start_ranks(world: World) -> Plan:
     """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks."""
     job, status, reports = world.job, world.job.status, world.reports
     run = reports[0].run
     if job.has_store and run is not None and run.store is StoreState.OK:
-        refusal = _owned_by_other(world, run)
+        refusal = _check_run_owner(world, run)
         if refusal is not None:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
@@ -166,34 +171,40 @@ def release(world: World) -> Plan:
     if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
         message = "Recording in S3 that this job owns the checkpoint run."
         return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
-    choice = choose(status, dict(reports), job.spec.nodes, job.has_store)
-    if choice.verdict == Verdict.FAIL:
-        return fail(world, status, choice.reason, choice.message)
-    if choice.verdict == Verdict.WAIT:
-        return waits(world, choice.reason, choice.message)
+    selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store)
+    if selection.verdict == Verdict.FAIL:
+        return fail(world, status, selection.reason, selection.message)
+    if selection.verdict == Verdict.WAIT:
+        return waits(world, selection.reason, selection.message)
     restored = (
-        CheckpointRef(step=choice.checkpoint.step, attempt=choice.checkpoint.attempt) if choice.checkpoint else None
+        CheckpointRef(step=selection.checkpoint.step, attempt=selection.checkpoint.attempt)
+        if selection.checkpoint
+        else None
     )
-    if choice.reason is Reason.NO_CHECKPOINT_YET:
+    if selection.reason is Reason.NO_CHECKPOINT_YET:
         status = changed(status, highest_step=0)
     elif restored is not None:
         status = changed(status, highest_step=min(status.highest_step, restored.step))
     initial_step = 0 if job.spec.training is not None else None  # A custom script may never report steps.
     step = restored.step if restored else initial_step
     status = changed(status, ranks_started=True, restored=restored, step=step)
-    known = known_attempts(status, run)
-    skips = [as_skipped(skip) for skip in collect_skips_since(choice.checkpoint, known)]
+    attempts = merge_attempts(status, run)
+    skips = [to_skipped_samples(skip) for skip in collect_skips_since(selection.checkpoint, attempts)]
     if status.rollback is not None:
         skips += [status.rollback.skip] if status.rollback.skip is not None else []
         status = changed(status, rollback=None)
-    if choice.checkpoint is not None:
+    if selection.checkpoint is not None:
         # Linking directly to the attempt that wrote the checkpoint keeps the lineage short, however many attempts have
         # failed since. Their work is discarded anyway.
-        status = changed(status, parent=choice.checkpoint.attempt)
+        status = changed(status, parent=selection.checkpoint.attempt)
     if status.parent is not None:
-        status = changed(status, lineage=tuple(_as_link(link) for link in trace_lineage(status.parent, known)))
+        status = changed(
+            status, lineage=tuple(_to_lineage_link(link) for link in trace_lineage(status.parent, attempts))
+        )
     link = LineageLink(attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-MAX_SKIPS:])
     status = with_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
-    warning = choice.reason is Reason.NO_CHECKPOINT_YET
-    return say(world, status, state, choice.reason, choice.message, urgent=True, warning=warning, recheck_after=0.0)
+    warning = selection.reason is Reason.NO_CHECKPOINT_YET
+    return say(
+        world, status, state, selection.reason, selection.message, urgent=True, warning=warning, recheck_after=0.0
+    )

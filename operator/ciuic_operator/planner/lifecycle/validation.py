@@ -11,42 +11,42 @@ from ciuic_operator.core.plan_builders import say
 from ciuic_operator.core.status import changed, set_condition, with_condition
 from ciuic_operator.pods.builder import memory_tier_problem
 
-NO_PATH = (
+MISSING_PATH_MESSAGE = (
     "spec.checkpoint.path is required so that training can resume after a restart. Set it to an S3 URL, for example"
     " s3://my-bucket/deepseek-ckpts"
 )
 """The operator checks for a missing checkpoint path itself, because the chart's admission policy may not be installed."""
 
 
-def impossible(world: World) -> Plan | None:
+def reject_invalid_spec(world: World) -> Plan | None:
     """Keep a job Pending while its spec cannot run."""
-    refusal = _find_refusal(world)
-    if refusal is None:
+    error = _find_spec_error(world)
+    if error is None:
         return None
-    reason, message = refusal
+    reason, message = error
     plan = say(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
     return replace(plan, status=changed(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 
-def update_admitted_condition(world: World, plan: Plan) -> Plan:
+def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
     """Report in the SpecValid condition whether the spec can run. This also covers jobs that are created suspended."""
-    refusal = _find_refusal(world)
-    if refusal is None:
+    error = _find_spec_error(world)
+    if error is None:
         status = with_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
     else:
-        reason, message = refusal
+        reason, message = error
         status = set_condition(plan.status, ConditionKind.SPEC_VALID, False, reason, message, world.now)
     return replace(plan, status=status)
 
 
-def _find_refusal(world: World) -> tuple[Reason, str] | None:
+def _find_spec_error(world: World) -> tuple[Reason, str] | None:
     """Return the first problem that prevents the job from starting. A job that has pods is never refused."""
     job, status = world.job, world.job.status
     if world.pods or (status.attempt > 0 and not job.pod_error):
         return None
     problems, checkpoint = job.problems, job.spec.checkpoint
     if (job.spec.training or checkpoint) and (checkpoint is None or checkpoint.path is None):
-        problems = (*problems, (Reason.INVALID_SPEC, NO_PATH))
+        problems = (*problems, (Reason.INVALID_SPEC, MISSING_PATH_MESSAGE))
     too_small = memory_tier_problem(job)
     if too_small is not None:
         problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))

@@ -12,17 +12,22 @@ from ciuic_operator.core.plan_builders import say, starting_state, waits
 from ciuic_operator.core.status import has_made_progress
 from ciuic_operator.diagnosis.faults import Fault, broken_gpus
 from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS
-from ciuic_operator.planner.checkpoints.flush import is_lost_with, store_is_behind, tried_seconds, waited_seconds
+from ciuic_operator.planner.checkpoints.flush import (
+    flush_wait_seconds,
+    is_store_stale,
+    startup_wait_seconds,
+    would_lose_snapshot,
+)
 from ciuic_operator.planner.messages import join_sentences
 
-from .node_exclusion import leaves_node, left_within
-from .pods import age_seconds
+from .node_exclusion import decide_exclusion, list_recent_exclusions
+from .pods import pod_age_seconds
 
-MOVES = 2
+MAX_NODE_CHANGES = 2
 """After preflight has failed on this many nodes, the pod is not moved again, because the node is probably not the cause."""
 
 
-def unfit(world: World) -> Plan | None:
+def handle_unhealthy_pods(world: World) -> Plan | None:
     """Handle a failed preflight check or a broken GPU. Pods move one at a time, because free nodes may be scarce."""
     failed = {
         slot: report.preflight.problems[0]
@@ -30,7 +35,7 @@ def unfit(world: World) -> Plan | None:
         if report.preflight is not None and report.preflight.problems
     }
     if not failed:
-        return _beside_a_broken_gpu(world)
+        return _handle_broken_gpu(world)
     slot, problem = next(iter(failed.items()))
     # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
     passed_before = has_made_progress(world.job.status) or bool(world.job.status.failure_history)
@@ -40,15 +45,15 @@ def unfit(world: World) -> Plan | None:
         )
     # The same spec has passed before, so the advice to change it is left out.
     pod = world.current[slot]
-    return _leaves(world, pod, join_sentences(f"Preflight failed ({pod.place}): {problem.message}"))
+    return _move_failing_pod(world, pod, join_sentences(f"Preflight failed ({pod.place}): {problem.message}"))
 
 
-def _beside_a_broken_gpu(world: World) -> Plan | None:
+def _handle_broken_gpu(world: World) -> Plan | None:
     """Exclude a node with a broken GPU, or wait if no other node is free. Starting ranks there would cause a crash loop."""
     fault = next(broken_gpus(world), None)
     if fault is None:
         return None
-    status, excluded, note = leaves_node(world, world.job.status, fault)
+    status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
         advice = (
             "No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
@@ -59,42 +64,42 @@ def _beside_a_broken_gpu(world: World) -> Plan | None:
     return say(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
 
 
-def _worth_seconds(world: World, pod: Pod) -> float:
+def _replacement_delay_seconds(world: World, pod: Pod) -> float:
     """Return how long to keep a pod that fails preflight. The wait is longer if deleting it would lose a snapshot."""
-    if not is_lost_with(world, (pod,)):
+    if not would_lose_snapshot(world, (pod,)):
         return UNREACHABLE_SECONDS
-    return math.inf if store_is_behind(world) else STARTING_SECONDS
+    return math.inf if is_store_stale(world) else STARTING_SECONDS
 
 
-def _leaves(world: World, pod: Pod, found: str) -> Plan:
-    timeout_seconds = _worth_seconds(world, pod)
+def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
+    timeout_seconds = _replacement_delay_seconds(world, pod)
     if timeout_seconds == UNREACHABLE_SECONDS:
-        elapsed_seconds, cause = waited_seconds(world), "the problem may be temporary"
+        elapsed_seconds, cause = startup_wait_seconds(world), "the problem may be temporary"
     else:
-        elapsed_seconds, cause = tried_seconds(world), "it holds a newer checkpoint than S3"
+        elapsed_seconds, cause = flush_wait_seconds(world), "it holds a newer checkpoint than S3"
     if elapsed_seconds < timeout_seconds:
-        return waits(world, Reason.PREFLIGHT_FAILED, f"{found} The pod is not replaced yet because {cause}.")
-    failed = left_within(world, waited_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
-    if len(failed) >= MOVES and age_seconds(world, pod) < waited_seconds(world):
+        return waits(world, Reason.PREFLIGHT_FAILED, f"{summary} The pod is not replaced yet because {cause}.")
+    failed = list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
+    if len(failed) >= MAX_NODE_CHANGES and pod_age_seconds(world, pod) < startup_wait_seconds(world):
         return waits(
             world,
             Reason.PREFLIGHT_FAILED,
-            f"{found} Preflight also failed on {' and '.join(failed)}. Repair one of these nodes or correct the job's spec.",
+            f"{summary} Preflight also failed on {' and '.join(failed)}. Repair one of these nodes or correct the job's spec.",
         )
-    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, message=found, fingerprint="checks")
-    status, excluded, note = leaves_node(world, world.job.status, fault)
+    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, message=summary, fingerprint="checks")
+    status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
         return waits(
             world,
             Reason.PREFLIGHT_FAILED,
-            f"{found} No other node is free. Repair node {pod.node}, and the job will resume automatically.",
+            f"{summary} No other node is free. Repair node {pod.node}, and the job will resume automatically.",
         )
     return say(
         world,
         status,
         starting_state(status),
         Reason.PREFLIGHT_FAILED,
-        join_sentences(found, note),
+        join_sentences(summary, note),
         actions=(DeletePod(name=pod.name, uid=pod.uid, why="its preflight checks failed"),),
         urgent=True,
         warning=True,

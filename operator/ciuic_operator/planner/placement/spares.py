@@ -15,31 +15,31 @@ from ciuic_operator.core.status import changed, held
 from ciuic_operator.diagnosis.faults import unusable
 from ciuic_operator.planner.messages import join_sentences
 
-from .pods import SOMEBODY_ACTS, age_seconds, outdated, what_it_waits_for
+from .pods import ACTION_REQUIRED_REASONS, explain_pending_pod, list_obsolete_pods, pod_age_seconds
 
-AGAIN_SECONDS = 60.0
+RECREATE_DELAY_SECONDS = 60.0
 """A terminated spare is not replaced until this long after its creation, to avoid a tight loop."""
-SCALING_SECONDS = 60.0
+AUTOSCALER_GRACE_SECONDS = 60.0
 """An unschedulable spare is reported only after this long, so that an autoscaler has time to add a node."""
 
 
-def takes_over(world: World) -> Plan | None:
+def promote_spares(world: World) -> Plan | None:
     """Assign spare pods to slots whose pod is missing or unscheduled."""
     status, current = world.job.status, world.current
     missing = [slot for slot in range(world.job.spec.nodes) if slot not in current]
     # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
-    homeless = [slot for slot, pod in current.items() if pod.node is None]
-    pairs = zip((*missing, *homeless), _usable(world), strict=False)
-    given = [(slot, pod) for slot, pod in pairs if slot in missing or pod.node is not None]
-    if not given:
+    unscheduled = [slot for slot, pod in current.items() if pod.node is None]
+    pairs = zip((*missing, *unscheduled), _list_promotable(world), strict=False)
+    promotions = [(slot, pod) for slot, pod in pairs if slot in missing or pod.node is not None]
+    if not promotions:
         return None
     first = status.next_incarnation
     actions = tuple(
         GiveSlot(name=pod.name, uid=pod.uid, slot=slot, incarnation=first + index)
-        for index, (slot, pod) in enumerate(given)
+        for index, (slot, pod) in enumerate(promotions)
     )
-    status = changed(status, next_incarnation=first + len(given))
-    message = " ".join(f"Promoted spare pod {pod.name} to slot {slot}." for slot, pod in given[:4])
+    status = changed(status, next_incarnation=first + len(promotions))
+    message = " ".join(f"Promoted spare pod {pod.name} to slot {slot}." for slot, pod in promotions[:4])
     return say(
         world,
         status,
@@ -52,40 +52,40 @@ def takes_over(world: World) -> Plan | None:
     )
 
 
-def kept(world: World, decided: Plan) -> Plan:
+def reconcile_spares(world: World, plan: Plan) -> Plan:
     """Create or delete spares to match the spec. This waits until the ranks have started, so that ranks get nodes first."""
-    status, wanted = decided.status, world.job.watching.spares
-    if not (wanted or world.spares or status.spares):
-        return decided
-    over = status.state in INACTIVE_STATES
-    ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{wanted}" if wanted and not over else None
+    status, desired = plan.status, world.job.watching.spares
+    if not (desired or world.spares or status.spares):
+        return plan
+    is_stopping = status.state in INACTIVE_STATES
+    ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{desired}" if desired and not is_stopping else None
     status = changed(status, spares=ready)
-    if over or not status.ranks_started:
-        return replace(decided, status=status)
-    good = [pod for pod in world.spares if not _is_useless(world, pod)]
-    go = [pod for pod in world.spares if pod not in good[:wanted]]
+    if is_stopping or not status.ranks_started:
+        return replace(plan, status=status)
+    usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
+    surplus = [pod for pod in world.spares if pod not in usable[:desired]]
     actions: list[Action] = [
-        DeletePod(name=pod.name, uid=pod.uid, why="the spare is unusable or no longer needed") for pod in go
+        DeletePod(name=pod.name, uid=pod.uid, why="the spare is unusable or no longer needed") for pod in surplus
     ]
-    missing = 0 if world.refused or _ended_early(world) else max(0, wanted - len(good))
+    missing = 0 if world.refused or _is_in_recreate_delay(world) else max(0, desired - len(usable))
     if missing:
         first = status.next_incarnation
         actions += [CreatePod(slot=SPARE, incarnation=first + index) for index in range(missing)]
-        actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has terminated") for pod in outdated(world)]
+        actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has terminated") for pod in list_obsolete_pods(world)]
         status = changed(status, next_incarnation=first + missing)
-    return replace(decided, status=status, actions=(*decided.actions, *actions))
+    return replace(plan, status=status, actions=(*plan.actions, *actions))
 
 
-def trouble(world: World, status: JobStatus) -> Notice:
+def check_spares(world: World, status: JobStatus) -> Notice:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
         return Notice()
     if len(world.spares) < world.job.watching.spares and world.refused:
         return Notice(join_sentences(f"Cannot create a spare pod: {world.refused}"))
-    pod = next((pod for pod in world.spares if _trouble(world, pod)), None)
+    pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:
         return Notice()
-    message = join_sentences(f"A spare is not ready: {_trouble(world, pod)}")
+    message = join_sentences(f"A spare is not ready: {_describe_problem(world, pod)}")
     if not pod.unschedulable:
         return Notice(message)
     # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
@@ -96,40 +96,48 @@ def trouble(world: World, status: JobStatus) -> Notice:
     return Notice(message, findings=findings)
 
 
-def _trouble(world: World, pod: Pod) -> str:
+def _describe_problem(world: World, pod: Pod) -> str:
     agent = world.agents.get(pod.uid)
     if agent is None:
-        reason, message = what_it_waits_for(world, pod)
-        scales = reason is Reason.UNSCHEDULABLE and age_seconds(world, pod) < SCALING_SECONDS
-        return message if reason in SOMEBODY_ACTS and not scales else ""
-    why = unusable(agent.report)
-    return f"pod {pod.name} cannot be used: {why}" if why else ""
+        reason, message = explain_pending_pod(world, pod)
+        may_scale_up = reason is Reason.UNSCHEDULABLE and pod_age_seconds(world, pod) < AUTOSCALER_GRACE_SECONDS
+        return message if reason in ACTION_REQUIRED_REASONS and not may_scale_up else ""
+    problem = unusable(agent.report)
+    return f"pod {pod.name} cannot be used: {problem}" if problem else ""
 
 
-def _usable(world: World) -> list[Pod]:
+def _list_promotable(world: World) -> list[Pod]:
     """List the spares that can be promoted, ready ones first. An unscheduled spare is included: it is as good as a new pod."""
 
-    def serves(pod: Pod) -> bool:
+    def is_promotable(pod: Pod) -> bool:
         agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
-        silent = agent is not None and not agent.fresh
-        lost = silent or (node is not None and node.unreachable) or _is_useless(world, pod)
-        return not lost and (pod.node is None or not _trouble(world, pod))
+        is_stale = agent is not None and not agent.fresh
+        lost = is_stale or (node is not None and node.unreachable) or _needs_replacement(world, pod)
+        return not lost and (pod.node is None or not _describe_problem(world, pod))
 
-    found = [pod for pod in world.spares if serves(pod)]
-    return sorted(found, key=lambda pod: (not _is_ready(world, pod), pod.phase != "Running", pod.node is None))
+    candidates = [pod for pod in world.spares if is_promotable(pod)]
+    return sorted(candidates, key=lambda pod: (not _is_ready(world, pod), pod.phase != "Running", pod.node is None))
 
 
 def _is_ready(world: World, pod: Pod) -> bool:
     agent = world.agents.get(pod.uid)
-    return agent is not None and agent.connected and agent.report.preflight is not None and not _trouble(world, pod)
+    return (
+        agent is not None
+        and agent.connected
+        and agent.report.preflight is not None
+        and not _describe_problem(world, pod)
+    )
 
 
-def _is_useless(world: World, pod: Pod) -> bool:
+def _needs_replacement(world: World, pod: Pod) -> bool:
     """Return whether a spare is on an excluded or terminating node, or is bound to another operator installation."""
     node = world.nodes.get(pod.node or "")
-    leaves = pod.node in world.job.keeps_off or (node is not None and bool(node.leaving))
-    return leaves or (pod.hub != world.hub and pod.uid not in world.agents)
+    must_move = pod.node in world.job.keeps_off or (node is not None and bool(node.leaving))
+    return must_move or (pod.hub != world.hub and pod.uid not in world.agents)
 
 
-def _ended_early(world: World) -> bool:
-    return any(pod.slot == SPARE and not pod.alive and age_seconds(world, pod) < AGAIN_SECONDS for pod in world.pods)
+def _is_in_recreate_delay(world: World) -> bool:
+    return any(
+        pod.slot == SPARE and not pod.alive and pod_age_seconds(world, pod) < RECREATE_DELAY_SECONDS
+        for pod in world.pods
+    )

@@ -18,51 +18,55 @@ from ciuic_operator.core.status import changed, has_made_progress, parse_time, s
 from ciuic_operator.diagnosis.faults import JUDGED, Fault
 from ciuic_operator.planner.messages import join_sentences
 
-FAILED_JOBS = 5
-FAILED_SHARE = 0.1
+MIN_FAILED_JOBS = 5
+MIN_FAILED_FRACTION = 0.1
 CORRELATION_WINDOW_SECONDS = 60
 """Failures are correlated when at least this number and share of a namespace's jobs fail within this time."""
 RECURRENCE_SECONDS = 600
 """A job that fails again this soon after a correlated failure, without progress, is assumed to fail for the same cause."""
-PAUSE_SECONDS = 60
-LONGEST_PAUSE_SECONDS = 900
+INITIAL_BACKOFF_SECONDS = 60
+MAX_BACKOFF_SECONDS = 900
 
 
-def paused(world: World, fault: Fault) -> Plan | None:
+def apply_backoff(world: World, fault: Fault) -> Plan | None:
     """Return a plan that delays the restart, or None if no backoff applies, it has expired or the user requested a restart.
 
     A disruption such as an eviction ends crash-loop backoff, so that the terminating pod can upload its snapshot.
     """
-    pause = world.job.status.backoff
-    if pause is not None and pause.repeated_failure and not fault.counted:
+    backoff = world.job.status.backoff
+    if backoff is not None and backoff.repeated_failure and not fault.counted:
         return None
-    pause = pause or _begun(world, fault)
-    return _waits(world, fault, pause) if pause is not None else None
+    backoff = backoff or _start_backoff(world, fault)
+    return _wait_for_backoff(world, fault, backoff) if backoff is not None else None
 
 
-def before_last_try(world: World, fault: Fault) -> Plan | None:
+def apply_crash_loop_backoff(world: World, fault: Fault) -> Plan | None:
     """Back off before the last attempt of a crash loop, so that a short outage such as a remount does not fail the job."""
     if world.job.status.backoff is not None:  # The backoff has already expired.
         return None
-    return _waits(
-        world, fault, _pause(world, PAUSE_SECONDS, "the same failure occurred twice without progress", again=True)
+    return _wait_for_backoff(
+        world,
+        fault,
+        _make_backoff(world, INITIAL_BACKOFF_SECONDS, "the same failure occurred twice without progress", again=True),
     )
 
 
-def _waits(world: World, fault: Fault, pause: RestartBackoff) -> Plan | None:
+def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Plan | None:
     job, status = world.job, world.job.status
-    asked = bool(job.restart_asked) and job.restart_asked != status.handled_restart_request
-    if asked or not job.watchdog:
+    is_requested = bool(job.restart_asked) and job.restart_asked != status.handled_restart_request
+    if is_requested or not job.watchdog:
         return None
-    left, new = (parse_time(pause.until) - world.now).total_seconds(), status.backoff is None
-    if not 0 < left <= LONGEST_PAUSE_SECONDS:  # A longer wait means that the clock was set back.
+    remaining_seconds, is_new = (parse_time(backoff.until) - world.now).total_seconds(), status.backoff is None
+    if not 0 < remaining_seconds <= MAX_BACKOFF_SECONDS:  # A longer wait means that the clock was set back.
         return None
-    why = f"The restart is delayed until {pause.until} because {pause.message}."
-    reason, message = Reason.CORRELATED_FAILURE, join_sentences(why, fault.message)
-    if pause.repeated_failure:
-        reason, message = fault.reason, join_sentences(fault.message, why)
-    status = changed(status, backoff=pause)
-    return say(world, status, State.RESTARTING, reason, message, urgent=new, warning=True, recheck_after=left)
+    explanation = f"The restart is delayed until {backoff.until} because {backoff.message}."
+    reason, message = Reason.CORRELATED_FAILURE, join_sentences(explanation, fault.message)
+    if backoff.repeated_failure:
+        reason, message = fault.reason, join_sentences(fault.message, explanation)
+    status = changed(status, backoff=backoff)
+    return say(
+        world, status, State.RESTARTING, reason, message, urgent=is_new, warning=True, recheck_after=remaining_seconds
+    )
 
 
 def is_correlated(world: World, fault: Fault) -> bool:
@@ -81,10 +85,10 @@ def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
 
     An immediate restart is charged as the shortest backoff, so the number of exempt restarts is bounded too.
     """
-    pause, seconds = world.job.status.backoff, PAUSE_SECONDS
-    if pause is not None:
-        end = min(world.now, parse_time(pause.until))
-        seconds = max(seconds, round(seconds_since(pause.since, end)))
+    backoff, seconds = world.job.status.backoff, INITIAL_BACKOFF_SECONDS
+    if backoff is not None:
+        end = min(world.now, parse_time(backoff.until))
+        seconds = max(seconds, round(seconds_since(backoff.since, end)))
     record = CorrelatedFailure(
         backoff_seconds=_used_backoff_seconds(world) + seconds,
         last_restart_time=timestamp(world.now),
@@ -140,31 +144,33 @@ def _remaining_backoff_seconds(world: World) -> int:
     return world.max_correlated_backoff_seconds - _used_backoff_seconds(world)
 
 
-def _begun(world: World, fault: Fault) -> RestartBackoff | None:
-    window_seconds, before = world.job.watching.restarts.window_seconds, 0
+def _start_backoff(world: World, fault: Fault) -> RestartBackoff | None:
+    window_seconds, earlier_failures = world.job.watching.restarts.window_seconds, 0
     for entry in reversed(world.job.status.failure_history):
         if not entry.correlated or seconds_since(entry.at, world.now) > window_seconds:
             break
-        before += 1
-    seconds = round(backoff_seconds(before, PAUSE_SECONDS, LONGEST_PAUSE_SECONDS))
+        earlier_failures += 1
+    seconds = round(backoff_seconds(earlier_failures, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
     # The first restart is immediate, except for stalled ranks: they may resume when the shared cause is resolved.
-    if is_correlated(world, fault) and (before or fault.reason in JUDGED):
-        why = "the job failed again after a correlated failure in its namespace"
+    if is_correlated(world, fault) and (earlier_failures or fault.reason in JUDGED):
+        explanation = "the job failed again after a correlated failure in its namespace"
         if _many_jobs_fail(world):
-            why = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
-        return _pause(world, min(seconds, _remaining_backoff_seconds(world)), why, free=True)
-    if fault.nodes > 1 and before and world.max_correlated_backoff_seconds:
-        why = f"{fault.nodes} nodes of the job failed at the same time again"
-        return _pause(world, min(seconds, world.max_correlated_backoff_seconds), why)
+            explanation = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
+        return _make_backoff(world, min(seconds, _remaining_backoff_seconds(world)), explanation, free=True)
+    if fault.nodes > 1 and earlier_failures and world.max_correlated_backoff_seconds:
+        explanation = f"{fault.nodes} nodes of the job failed at the same time again"
+        return _make_backoff(world, min(seconds, world.max_correlated_backoff_seconds), explanation)
     return None
 
 
-def _pause(world: World, seconds: float, why: str, *, free: bool = False, again: bool = False) -> RestartBackoff:
+def _make_backoff(
+    world: World, seconds: float, explanation: str, *, free: bool = False, again: bool = False
+) -> RestartBackoff:
     until = timestamp(world.now + timedelta(seconds=seconds))
     return RestartBackoff(
-        since=timestamp(world.now), until=until, message=why, exempt_from_limit=free, repeated_failure=again
+        since=timestamp(world.now), until=until, message=explanation, exempt_from_limit=free, repeated_failure=again
     )
 
 
 def _many_jobs_fail(world: World) -> bool:
-    return world.fleet.failing >= max(FAILED_JOBS, FAILED_SHARE * world.fleet.jobs)
+    return world.fleet.failing >= max(MIN_FAILED_JOBS, MIN_FAILED_FRACTION * world.fleet.jobs)

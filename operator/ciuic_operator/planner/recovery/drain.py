@@ -11,51 +11,51 @@ from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import say
 from ciuic_operator.diagnosis.faults import EVICTIONS, is_ending
-from ciuic_operator.planner.checkpoints.flush import in_memory_alone
+from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot
 from ciuic_operator.planner.messages import format_count
 from ciuic_operator.pods.builder import grace_seconds
 
-TOO_EARLY = (Phase.INIT, Phase.RESTORE)
+STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
 """Ranks in these phases have no training state to save yet."""
 
 
-def leaving(world: World) -> Plan | None:
+def drain_terminating_nodes(world: World) -> Plan | None:
     """Gracefully delete pods on nodes with a termination taint, because such a node may shut down without evicting them."""
     status = world.job.status
     if not world.job.ends_living_ranks(Judgement.NODE_TERMINATION):
         return None
     taints = {name: node.leaving for name, node in world.nodes.items() if node.leaving}
-    going = [(pod, taints[pod.node]) for pod in world.current.values() if pod.node in taints] if taints else []
-    if not going:
+    draining = [(pod, taints[pod.node]) for pod in world.current.values() if pod.node in taints] if taints else []
+    if not draining:
         return None
-    if in_memory_alone(world) is not None and _starts(world):
+    if find_unsaved_snapshot(world) is not None and _is_starting(world):
         return None  # The ranks must restore the snapshot before they can write a final checkpoint.
-    pod, taint = going[0]
-    others = f" and {format_count(len(going) - 1, 'other pod')}" if len(going) > 1 else ""
+    pod, taint = draining[0]
+    others = f" and {format_count(len(draining) - 1, 'other pod')}" if len(draining) > 1 else ""
     message = f"Node {pod.node} is about to be terminated (taint {taint}). Draining pod {pod.name}{others} with a final checkpoint."
     actions = tuple(
         DeletePod(name=pod.name, uid=pod.uid, why=f"its node is about to be terminated (taint {taint})")
-        for pod, taint in going
+        for pod, taint in draining
     )
     return say(world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0)
 
 
-def _starts(world: World) -> bool:
+def _is_starting(world: World) -> bool:
     """Return whether any rank may still be initializing, restoring or compiling."""
     reports = world.reports.values()
     return (
         world.reconnecting
         or any(report.state in (AgentState.QUIESCED, AgentState.RESTORING) for report in reports)
-        or any(rank.phase in (*TOO_EARLY, Phase.COMPILE) for report in reports for rank in report.ranks)
+        or any(rank.phase in (*STARTUP_PHASES, Phase.COMPILE) for report in reports for rank in report.ranks)
     )
 
 
-def last_checkpoint(world: World) -> str:
+def describe_drain_wait(world: World) -> str:
     """Return a status message if the restart should wait for a final checkpoint, or an empty string if it can proceed."""
     job, status = world.job, world.job.status
     if not job.has_store:
         return ""
-    ending = {
+    terminating = {
         pod.slot: world.agents[pod.uid]
         for pod in world.pods
         if pod.slot in range(job.spec.nodes)
@@ -63,9 +63,9 @@ def last_checkpoint(world: World) -> str:
         and (pod.deleting or pod.status_reason in EVICTIONS or is_ending(world, pod))
         and world.agents[pod.uid].fresh
     }
-    agents = {**ending, **world.heard}
+    agents = {**terminating, **world.heard}
     ranks = [rank for agent in agents.values() for rank in agent.report.ranks]
-    if not ending and len(world.heard) == job.spec.nodes:
+    if not terminating and len(world.heard) == job.spec.nodes:
         return ""  # No pod is terminating, so no snapshot is at risk.
     for agent in agents.values():
         report = agent.report
@@ -73,11 +73,13 @@ def last_checkpoint(world: World) -> str:
             return ""
     grace = grace_seconds(job)
     for rank in ranks:
-        well = rank.exit_code in (None, STOPPED_EXIT_CODE) and rank.phase not in TOO_EARLY
-        since = rank.stalled_seconds if rank.exit_code is None else max(rank.stalled_seconds, rank.no_output_seconds)
-        if not well or since > grace:
+        can_save = rank.exit_code in (None, STOPPED_EXIT_CODE) and rank.phase not in STARTUP_PHASES
+        idle_seconds = (
+            rank.stalled_seconds if rank.exit_code is None else max(rank.stalled_seconds, rank.no_output_seconds)
+        )
+        if not can_save or idle_seconds > grace:
             return ""
-    if _reconnects(world):
+    if _is_reconnecting(world):
         return "A pod is terminating. Waiting for all agents to reconnect in case the ranks are writing a final checkpoint."
     stopped = all(rank.exit_code == STOPPED_EXIT_CODE for rank in ranks)
     if len(agents) < job.spec.nodes and not stopped:
@@ -87,7 +89,7 @@ def last_checkpoint(world: World) -> str:
     return "A pod is terminating. All ranks are stopping after the same step to write a final checkpoint."
 
 
-def _reconnects(world: World) -> bool:
+def _is_reconnecting(world: World) -> bool:
     """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
     newest = (pod for slot, pod in world.newest.items() if slot in range(world.job.spec.nodes))
     return world.hub_started_seconds_ago < RECONNECT_SECONDS and any(

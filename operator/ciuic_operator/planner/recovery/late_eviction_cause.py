@@ -12,31 +12,31 @@ from ciuic_operator.core.status import changed
 from ciuic_operator.diagnosis.faults import pod_fault
 from ciuic_operator.planner.messages import join_sentences
 
-from .failure_policy import charged, hopeless
+from .failure_policy import count_restart, enforce_restart_limits
 
 
-def explained(world: World) -> Plan | None:
+def reclassify_eviction(world: World) -> Plan | None:
     """Count the last pod deletion toward the restart limit if the pod was evicted for exceeding its storage limit."""
     status = world.job.status
     entry, failure = status.failure_history[-1] if status.failure_history else None, status.last_failure
     if entry is None or failure is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
         return None
-    dead = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
-    if dead is None:
+    evicted = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
+    if evicted is None:
         return None
-    fault = pod_fault(world, dead.slot, dead)
+    fault = pod_fault(world, evicted.slot, evicted)
     if fault.reason is not Reason.STORAGE_EXCEEDED:
         return None
     message = join_sentences(fault.message)
-    told = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counts_toward_limit": True}
-    why: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": message})
+    updates = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counts_toward_limit": True}
+    corrected: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": message})
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
     status = changed(
-        charged(world, status),
-        failure_history=(*status.failure_history[:-1], entry.model_copy(update=told)),
-        last_failure=why,
+        count_restart(world, status),
+        failure_history=(*status.failure_history[:-1], entry.model_copy(update=updates)),
+        last_failure=corrected,
         restarts=status.restarts.model_copy(update=counts),
     )
-    return hopeless(world, status, fault) or say(
+    return enforce_restart_limits(world, status, fault) or say(
         world, status, status.state, fault.reason, message, urgent=True, warning=True, recheck_after=0.0
     )

@@ -9,11 +9,11 @@ from ciuic_operator.diagnosis.heartbeats import lost_pods
 from ciuic_operator.diagnosis.log_rules import Finding, acts, said, unsaid
 from ciuic_operator.planner.messages import join_sentences
 
-from .failure_policy import MISSED_SECONDS, given_up, restart
-from .hang import asks, evidence_of, place_of
+from .failure_policy import MISSED_HEARTBEAT_SECONDS, fail_without_retry, restart_or_fail
+from .hang import collect_diagnostics, select_diagnostics_uri, wait_for_diagnostics
 
 
-def hopeless(world: World) -> Plan | None:
+def apply_fatal_log_rules(world: World) -> Plan | None:
     """Fail the job when a log rule with the action Fail matches.
 
     Matches are ignored while a pod is lost or evicted, because its peers may then log misleading errors.
@@ -21,29 +21,34 @@ def hopeless(world: World) -> Plan | None:
     finding = next((finding for finding in said(world) if finding.rule.action is LogAction.FAIL), None)
     if finding is None or _has_another_cause(world):
         return None
-    return _acted(world, finding)
+    return _apply_action(world, finding)
 
 
 def _has_another_cause(world: World) -> bool:
-    return bool(lost_pods(world, MISSED_SECONDS)) or any(fault.reason in DISRUPTIONS for fault in faults(world))
+    return bool(lost_pods(world, MISSED_HEARTBEAT_SECONDS)) or any(
+        fault.reason in DISRUPTIONS for fault in faults(world)
+    )
 
 
-def logged(world: World) -> Plan | None:
+def apply_log_rules(world: World) -> Plan | None:
     """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
-    spoken = next((finding for finding in said(world) if acts(world.job, finding)), None)
-    if spoken is not None and not _has_another_cause(world):
-        return _acted(world, spoken)
-    silent = next((finding for finding in unsaid(world) if acts(world.job, finding)), None)
-    return _acted(world, silent) if silent is not None else None
+    matched = next((finding for finding in said(world) if acts(world.job, finding)), None)
+    if matched is not None and not _has_another_cause(world):
+        return _apply_action(world, matched)
+    missing = next((finding for finding in unsaid(world) if acts(world.job, finding)), None)
+    return _apply_action(world, missing) if missing is not None else None
 
 
-def _acted(world: World, finding: Finding) -> Plan:
-    status, place, known = world.job.status, None, 0.0
+def _apply_action(world: World, finding: Finding) -> Plan:
+    status, uri, known_seconds = world.job.status, None, 0.0
     if finding.rule.waits or finding.rule in SHIPPED:
-        status, evidence = evidence_of(world)
-        if evidence is None:
-            return asks(world, status, finding.message)
-        place, known = place_of(evidence, finding.slot), seconds_since(status.diagnostics_request_time, world.now)
+        status, diagnostics = collect_diagnostics(world)
+        if diagnostics is None:
+            return wait_for_diagnostics(world, status, finding.message)
+        uri, known_seconds = (
+            select_diagnostics_uri(diagnostics, finding.slot),
+            seconds_since(status.diagnostics_request_time, world.now),
+        )
     pod = world.current.get(finding.slot) if finding.slot is not None else None
     fault = Fault(
         reason=Reason.LOG_RULE_TRIGGERED,
@@ -54,10 +59,10 @@ def _acted(world: World, finding: Finding) -> Plan:
         fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
         kind=finding.kind,
         seconds_ago=finding.seconds_ago,
-        known_seconds_ago=known,
-        evidence=place,
+        known_seconds_ago=known_seconds,
+        evidence=uri,
     )
     if finding.rule.action is LogAction.FAIL:
         message = join_sentences(finding.message, "The job is not restarted because the rule's action is Fail.")
-        return given_up(world.with_status(status), fault, message)
-    return restart(world, status, fault)
+        return fail_without_retry(world.with_status(status), fault, message)
+    return restart_or_fail(world, status, fault)

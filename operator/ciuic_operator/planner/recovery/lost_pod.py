@@ -9,27 +9,29 @@ from ciuic_operator.core.model import DeletePod, Plan, World
 from ciuic_operator.core.plan_builders import say, starting_state
 from ciuic_operator.diagnosis.heartbeats import SILENT_SECONDS, lost_pods
 from ciuic_operator.planner.messages import format_count, join_sentences
-from ciuic_operator.planner.placement.node_exclusion import leaves_node
+from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
-from .failure_policy import lost_at_once, restart
+from .failure_policy import make_lost_pod_fault, restart_or_fail
 
 
-def lost(world: World) -> Plan | None:
+def handle_lost_pods(world: World) -> Plan | None:
     """End the current attempt if a pod is lost, then delete that pod so that it is recreated."""
     status, failure = world.job.status, world.job.status.last_failure
-    found = lost_pods(world)
-    if not found and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
+    unresponsive = lost_pods(world)
+    if not unresponsive and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
         # This pod already caused the restart and has sent no heartbeat since, so a shorter timeout applies.
-        found = tuple(one for one in lost_pods(world, SILENT_SECONDS) if one.pod.slot == failure.slot)
-    if not found:
+        unresponsive = tuple(entry for entry in lost_pods(world, SILENT_SECONDS) if entry.pod.slot == failure.slot)
+    if not unresponsive:
         return None
     if status.ranks_started:
-        return restart(world, status, lost_at_once(found))
-    actions = tuple(DeletePod(name=one.pod.name, uid=one.pod.uid, why="its heartbeats stopped") for one in found)
-    status, _, note = leaves_node(world, status, lost_at_once(found))
-    names = ", ".join(one.pod.name for one in found[:4])
+        return restart_or_fail(world, status, make_lost_pod_fault(unresponsive))
+    actions = tuple(
+        DeletePod(name=entry.pod.name, uid=entry.pod.uid, why="its heartbeats stopped") for entry in unresponsive
+    )
+    status, _, note = decide_exclusion(world, status, make_lost_pod_fault(unresponsive))
+    names = ", ".join(entry.pod.name for entry in unresponsive[:4])
     message = join_sentences(
-        f"Replacing {format_count(len(found), 'pod')} that stopped sending heartbeats: {names}.", note
+        f"Replacing {format_count(len(unresponsive), 'pod')} that stopped sending heartbeats: {names}.", note
     )
     return say(
         world, status, starting_state(status), Reason.POD_LOST, message, actions=actions, urgent=True, recheck_after=1.0

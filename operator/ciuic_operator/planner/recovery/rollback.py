@@ -12,53 +12,55 @@ from ciuic_api.wire.messages import Rollback
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.status import changed
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.planner.checkpoints.selection import as_skipped
+from ciuic_operator.planner.checkpoints.selection import to_skipped_samples
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
 from ciuic_operator.planner.messages import join_sentences
 
-from .failure_policy import given_up, restart
+from .failure_policy import fail_without_retry, restart_or_fail
 
 PROGRESS_STEPS = 1000
 """A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
 
 
-def diverged(world: World) -> Plan | None:
+def handle_divergence(world: World) -> Plan | None:
     """Roll back when the trainer reports divergence, or fail the job if a rollback is impossible or has not helped."""
     status = world.job.status
-    asked = rollback_asked(world)
-    if asked is None:
+    request = find_rollback_request(world)
+    if request is None:
         return None
-    if asked.to_step is None:
-        return given_up(world, _fault(Reason.DIVERGED, asked), asked.message)
-    if _is_spent(world):
+    if request.to_step is None:
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), request.message)
+    if _is_rollback_limit_reached(world):
         advice = f"Rolling back {ROLLBACKS_ALLOWED} times did not help. Lower training.learningRate.peak."
-        message = join_sentences(asked.message, advice)
-        return given_up(world, _fault(Reason.DIVERGED, asked), message)
-    plan = restart(world, status, _fault(Reason.ROLLED_BACK, asked))
+        message = join_sentences(request.message, advice)
+        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), message)
+    plan = restart_or_fail(world, status, _make_fault(Reason.ROLLED_BACK, request))
     if plan.status.attempt == status.attempt:
         return plan  # The job has failed or is in backoff.
-    return replace(plan, status=goes_back(plan.status, asked))
+    return replace(plan, status=record_rollback(plan.status, request))
 
 
-def rollback_asked(world: World) -> Rollback | None:
+def find_rollback_request(world: World) -> Rollback | None:
     return next((report.rollback for report in world.running if report.rollback is not None), None)
 
 
-def goes_back(status: JobStatus, asked: Rollback) -> JobStatus:
+def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
     """Record the rollback target and the samples that the next attempt must skip."""
-    if asked.to_step is None:
+    if request.to_step is None:
         return status
-    wanted = PendingRollback(to_step=asked.to_step, skip=as_skipped(asked.skip) if asked.skip is not None else None)
-    return changed(status, rollback=wanted, rollbacks=status.rollbacks + 1)
+    pending = PendingRollback(
+        to_step=request.to_step, skip=to_skipped_samples(request.skip) if request.skip is not None else None
+    )
+    return changed(status, rollback=pending, rollbacks=status.rollbacks + 1)
 
 
-def _fault(reason: Reason, asked: Rollback) -> Fault:
-    return Fault(reason=reason, slot=None, message=asked.message, fingerprint=str(reason))
+def _make_fault(reason: Reason, request: Rollback) -> Fault:
+    return Fault(reason=reason, slot=None, message=request.message, fingerprint=str(reason))
 
 
-def _is_spent(world: World) -> bool:
+def _is_rollback_limit_reached(world: World) -> bool:
     """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
     status = world.job.status
-    since = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
-    before = [entry.step for entry in since if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
-    return len(before) == ROLLBACKS_ALLOWED and world.reached - before[0] < PROGRESS_STEPS
+    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
+    rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
+    return len(rollback_steps) == ROLLBACKS_ALLOWED and world.reached - rollback_steps[0] < PROGRESS_STEPS

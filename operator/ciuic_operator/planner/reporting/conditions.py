@@ -17,54 +17,58 @@ from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
 
-GUARD_REMARKS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
-PRECISION_REMARKS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
+GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
+PRECISION_WARNINGS = frozenset({WarningReason.PRECISION_UNAVAILABLE})
 RECENT_STEPS = 128
 """A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
 
 
-def with_warnings(world: World, plan: Plan) -> Plan:
+def update_warnings(world: World, plan: Plan) -> Plan:
     """Set or clear every warning condition in a plan, and add events for new warnings."""
-    plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_unknown_receivers(world)))
-    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_ignored(world)))
-    plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _log_rules(world))
-    plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _shortages(world))
-    plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _gpus(world))
-    plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.trouble(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.STEPS_SKIPPED, Notice(_remarks(world, GUARD_REMARKS, RECENT_STEPS)))
-    plan = with_warning(world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_precision(world, plan.status)))
-    plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _slow_rank(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _apart(world, plan.status))
-    plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_agents_elsewhere(world)))
+    plan = with_warning(world, plan, ConditionKind.UNKNOWN_RECEIVER, Notice(_describe_unknown_receivers(world)))
+    plan = with_warning(world, plan, ConditionKind.SPEC_IGNORED, Notice(_describe_ignored_spec(world)))
+    plan = with_warning(world, plan, ConditionKind.LOG_RULE_TRIGGERED, _check_log_rules(world))
+    plan = with_warning(world, plan, ConditionKind.RESOURCE_PRESSURE, _check_resource_pressure(world))
+    plan = with_warning(world, plan, ConditionKind.GPU_FAULT, _check_gpus(world))
+    plan = with_warning(world, plan, ConditionKind.SPARE_NOT_READY, spares.check_spares(world, plan.status))
+    plan = with_warning(
+        world, plan, ConditionKind.STEPS_SKIPPED, Notice(_join_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS))
+    )
+    plan = with_warning(
+        world, plan, ConditionKind.PRECISION_UNAVAILABLE, Notice(_describe_precision(world, plan.status))
+    )
+    plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _check_straggler(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _check_partition(world, plan.status))
+    plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_describe_operator_mismatch(world)))
     if not (plan.status.ranks_started and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
         # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
-        plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _unheard(world, plan))
-    return _with_evidence(world, plan)
+        plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _check_heartbeats(world, plan))
+    return _emit_diagnostics_events(world, plan)
 
 
-def _with_evidence(world: World, plan: Plan) -> Plan:
+def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
     """Emit an event with the diagnostics URI, which usually becomes known after the failure or stall was reported."""
     before, after = world.job.status, plan.status
-    kept = [
+    sources = [
         (before.last_failure, after.last_failure, "the failure"),
         (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the stall"),
     ]
-    for known, found, what in kept:
+    for previous, current, subject in sources:
         if (
-            found is None
-            or found.diagnostics_uri is None
-            or (known is not None and known.diagnostics_uri == found.diagnostics_uri)
+            current is None
+            or current.diagnostics_uri is None
+            or (previous is not None and previous.diagnostics_uri == current.diagnostics_uri)
         ):
             continue
-        attempt = found.attempt if isinstance(found, Failure) else after.attempt
+        attempt = current.attempt if isinstance(current, Failure) else after.attempt
         # A final period would be copied as part of the URI.
-        message = f"Diagnostics for {what} in attempt {attempt} were saved to {found.diagnostics_uri}"
-        event = EmitEvent(reason=Reason.parse(found.reason), message=message)
+        message = f"Diagnostics for {subject} in attempt {attempt} were saved to {current.diagnostics_uri}"
+        event = EmitEvent(reason=Reason.parse(current.reason), message=message)
         plan = replace(plan, actions=(*plan.actions, event))
     return plan
 
 
-def _unknown_receivers(world: World) -> str:
+def _describe_unknown_receivers(world: World) -> str:
     """Describe the receivers that the job cannot use, without revealing those of other namespaces."""
     unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
     if not unknown:
@@ -77,20 +81,20 @@ def _unknown_receivers(world: World) -> str:
     )
 
 
-def _ignored(world: World) -> str:
+def _describe_ignored_spec(world: World) -> str:
     """Describe the spec changes that cannot be applied to a running job. They never stop training."""
     job, status = world.job, world.job.status
     if status.attempt == 0 or status.state in (*TERMINAL, State.SUSPENDED):
         return ""
-    told = [message for _, message in job.problems]
+    messages = [message for _, message in job.problems]
     if status.pod_template_hash is not None and status.pod_template_hash != pod_template_hash(job):
-        told.append(
+        messages.append(
             "podTemplate was changed on a running job, so only new pods use it. Suspend and resume the job to update all pods."
         )
-    return join_sentences(*told[:4])
+    return join_sentences(*messages[:4])
 
 
-def _log_rules(world: World) -> Notice:
+def _check_log_rules(world: World) -> Notice:
     """Report invalid log rules, and triggered rules whose action is only to notify."""
     invalid = [rule for rule in world.job.watching.log_rules if rule.mistake]
     triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
@@ -107,18 +111,18 @@ def _combine_findings(messages: dict[str, str], slot: int | None = None, rank: i
     return Notice(join_sentences(*(messages[key] for key in keys)), slot, rank, keys)
 
 
-def _shortages(world: World) -> Notice:
+def _check_resource_pressure(world: World) -> Notice:
     """Report the first pod under resource pressure. Other pods are not counted, because each change would emit an event."""
-    short = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
-    if not short:
+    affected = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
+    if not affected:
         return Notice()
-    slot, sentences = short[0]
+    slot, problems = affected[0]
     pod = world.current[slot]
-    others = " Other pods are also under resource pressure." if len(short) > 1 else ""
-    return Notice(f"Pod {pod.name} (node {pod.node or 'none'}) {', and '.join(sentences)}.{others}", slot)
+    others = " Other pods are also under resource pressure." if len(affected) > 1 else ""
+    return Notice(f"Pod {pod.name} (node {pod.node or 'none'}) {', and '.join(problems)}.{others}", slot)
 
 
-def _gpus(world: World) -> Notice:
+def _check_gpus(world: World) -> Notice:
     """Report the most severe GPU fault of each pod, whether or not it causes a restart."""
     messages: dict[str, str] = {}
     slots: list[int] = []
@@ -134,52 +138,54 @@ def _gpus(world: World) -> Notice:
     return _combine_findings(messages, min(slots, default=None))
 
 
-def _remarks(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
+def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
     """Join rank 0's warnings with the given reasons from the current attempt, optionally only from the last `steps` steps."""
-    first, status = world.reports.get(0), world.job.status
-    if first is None or not status.ranks_started or first.attempt != status.attempt:
+    leader, status = world.reports.get(0), world.job.status
+    if leader is None or not status.ranks_started or leader.attempt != status.attempt:
         return ""
-    now = max((rank.step for rank in first.ranks), default=0)
+    current_step = max((rank.step for rank in leader.ranks), default=0)
 
-    def is_recent(remark: RankWarning) -> bool:
-        return steps is None or now - remark.step <= steps
+    def is_recent(warning: RankWarning) -> bool:
+        return steps is None or current_step - warning.step <= steps
 
-    return join_sentences(*(one.message for one in first.warnings if one.reason in reasons and is_recent(one)))
+    return join_sentences(
+        *(warning.message for warning in leader.warnings if warning.reason in reasons and is_recent(warning))
+    )
 
 
-def _precision(world: World, status: JobStatus) -> str:
+def _describe_precision(world: World, status: JobStatus) -> str:
     """Return the warning that the requested precision is unavailable. It is kept across a restart until training resumes."""
     before = held(status, ConditionKind.PRECISION_UNAVAILABLE)
     is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
-    return _remarks(world, PRECISION_REMARKS) or ("" if before is None or is_known else before.message)
+    return _join_trainer_warnings(world, PRECISION_WARNINGS) or ("" if before is None or is_known else before.message)
 
 
-def _slow_rank(world: World, status: JobStatus) -> Notice:
+def _check_straggler(world: World, status: JobStatus) -> Notice:
     """Report a sustained straggler. The first message is kept, so that new measurements do not emit more events."""
-    slow = status.slow_rank
-    said = told(slow)
-    if slow is None or not said:
+    straggler = status.slow_rank
+    description = told(straggler)
+    if straggler is None or not description:
         return Notice()
     before = held(status, ConditionKind.SLOW_RANK)
-    if before is not None and before.rank == slow.rank:
+    if before is not None and before.rank == straggler.rank:
         return Notice(before.message, before.slot, before.rank)
-    slot = slow.rank // world.job.spec.ranks_per_node
+    slot = straggler.rank // world.job.spec.ranks_per_node
     pod = world.current.get(slot)
-    where = pod.place if pod is not None else f"slot {slot}"
+    location = pod.place if pod is not None else f"slot {slot}"
     message = (
-        f"Rank {slow.rank} ({where}) {said}. Stragglers are not replaced automatically."
+        f"Rank {straggler.rank} ({location}) {description}. Stragglers are not replaced automatically."
         " To exclude its node, run `kubectl deepseek avoid-node`."
     )
-    return Notice(message, slot, slow.rank)
+    return Notice(message, slot, straggler.rank)
 
 
-def _unheard(world: World, plan: Plan) -> Notice:
+def _check_heartbeats(world: World, plan: Plan) -> Notice:
     """Report agents that stop sending heartbeats during training. The message omits counters so that it stays stable."""
-    runs = plan.status.ranks_started and plan.status.state not in TERMINAL
-    unheard = unheard_pods(world) if runs else []
-    if not unheard:
+    is_running = plan.status.ranks_started and plan.status.state not in TERMINAL
+    unreachable = unheard_pods(world) if is_running else []
+    if not unreachable:
         return Notice()
-    pod, others = unheard[0], " and others" if len(unheard) > 1 else ""
+    pod, others = unreachable[0], " and others" if len(unreachable) > 1 else ""
     message = (
         f"The operator has received no heartbeat from pod {pod.name} (node {pod.node or 'none'}){others} for more than a minute."
         " The job is not restarted, but hangs cannot be detected. Check whether a NetworkPolicy or firewall blocks the"
@@ -188,30 +194,30 @@ def _unheard(world: World, plan: Plan) -> Notice:
     return Notice(message, pod.slot)
 
 
-def _apart(world: World, status: JobStatus) -> Notice:
+def _check_partition(world: World, status: JobStatus) -> Notice:
     """Report pods that cannot reach each other, without waiting for the much longer hang timeout."""
     if not status.ranks_started:
         return Notice()
-    before, found = held(status, ConditionKind.NETWORK_PARTITION), apart(world, UNREACHABLE_SECONDS)
-    if before is not None and (found is not None or world.silent):
+    before, partition = held(status, ConditionKind.NETWORK_PARTITION), apart(world, UNREACHABLE_SECONDS)
+    if before is not None and (partition is not None or world.silent):
         return Notice(before.message, before.slot)  # Reporting a different pair would emit another event.
-    if found is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in found.slots):
+    if partition is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in partition.slots):
         return Notice()
-    names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, found.slots))
+    names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, partition.slots))
     message = (
         f"Pods {names} have been unable to reach each other for more than a minute. Training may stall, and in-memory"
         " checkpoints are not replicated between them. Check whether a NetworkPolicy or firewall blocks the connection."
     )
-    return Notice(message, found.alone)
+    return Notice(message, partition.alone)
 
 
-def _agents_elsewhere(world: World) -> str:
+def _describe_operator_mismatch(world: World) -> str:
     """Describe the pods that this operator cannot monitor because they are bound to another installation."""
     if not world.elsewhere:
         return ""
-    there = ", ".join(sorted({pod.hub.partition("#")[0] or "an unknown address" for pod in world.elsewhere}))
+    addresses = ", ".join(sorted({pod.hub.partition("#")[0] or "an unknown address" for pod in world.elsewhere}))
     names = ", ".join(pod.name for pod in world.elsewhere[:4]) + (", ..." if len(world.elsewhere) > 4 else "")
     return (
-        f"The agents of {names} are bound to another installation of the operator at {there}. Training continues, but"
+        f"The agents of {names} are bound to another installation of the operator at {addresses}. Training continues, but"
         " failures are not detected. Suspend and resume the job to move it to this installation."
     )

@@ -11,30 +11,30 @@ from ciuic_operator.core import goodput as accounts
 from ciuic_operator.core.model import Plan, World, completed_step
 from ciuic_operator.core.status import changed
 from ciuic_operator.diagnosis.faults import JUDGED
-from ciuic_operator.planner.checkpoints.selection import tier
+from ciuic_operator.planner.checkpoints.selection import select_tier
 
 LAUNCHED = (AgentState.RUNNING, AgentState.EXITED)
 
 
-def accounted(world: World, decided: Plan) -> Plan:
+def update_accounting(world: World, plan: Plan) -> Plan:
     """Add goodput and recovery times to a plan. A finished stage is persisted immediately to keep its duration accurate."""
-    before, after = world.job.status, decided.status
+    before, after = world.job.status, plan.status
     if before.state in TERMINAL:
-        return decided
-    after = _with_mistake(world, after)
-    lost = _lost(world, before, after)
-    after = _with_recovery(world, after, lost)
+        return plan
+    after = _mark_false_positive(world, after)
+    lost = _count_lost_steps(world, before, after)
+    after = _update_recovery(world, after, lost)
     if world.job.spec.training is not None:
-        after = _with_account(world, before, after)
+        after = _update_goodput(world, before, after)
     after = changed(after, lost_steps=before.lost_steps + (lost or 0))
-    passed = _newest_stages(after) != _newest_stages(decided.status) or _trains_again(before, after)
-    return replace(decided, status=after, urgent=decided.urgent or passed)
+    stage_finished = _get_newest_stages(after) != _get_newest_stages(plan.status) or _is_first_step(before, after)
+    return replace(plan, status=after, urgent=plan.urgent or stage_finished)
 
 
 # Recovery stages
 
 
-def _lost(world: World, before: JobStatus, after: JobStatus) -> int | None:
+def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int | None:
     """Return how many steps must be repeated if this plan starts the built-in trainer's ranks, otherwise None."""
     if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
         return None
@@ -42,7 +42,7 @@ def _lost(world: World, before: JobStatus, after: JobStatus) -> int | None:
     return accounts.lost_steps(before.goodput, step) if before.goodput is not None else 0
 
 
-def _with_mistake(world: World, after: JobStatus) -> JobStatus:
+def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
     """Mark the last restart as a false positive if the supposedly hung ranks completed another step.
 
     PodLost and GpuFault are exempt, because a delayed report may show a step that completed before the fault.
@@ -63,33 +63,33 @@ def _with_mistake(world: World, after: JobStatus) -> JobStatus:
     )
 
 
-def _with_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatus:
+def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobStatus:
     """Update the newest failure history entry with the recovery stages that have finished so far."""
     entry = after.failure_history[-1] if after.failure_history else None
     if entry is None or entry.recovered or entry.stages is None or entry.failed_at is None:
         return after
-    known, failed_at = entry.stages, entry.failed_at
+    recorded, failed_at = entry.stages, entry.failed_at
     if after.attempt != entry.attempt + 1:
         return after  # The job was not restarted, or it was suspended in between.
     if lost is not None:
-        start = {"restored": after.restored, "tier": _tier(world, after), "lost_steps": lost}
+        start = {"restored": after.restored, "tier": _find_slowest_tier(world, after), "lost_steps": lost}
         entry = entry.model_copy(update=start)
-    over = _stages_over(world, after)
-    stages = _stages(known, over, accounts.milliseconds_since(failed_at, world.now))
-    entry = entry.model_copy(update={"stages": stages, "recovered": over == len(STAGES)})
+    finished_count = _count_finished_stages(world, after)
+    stages = _fill_stage_durations(recorded, finished_count, accounts.milliseconds_since(failed_at, world.now))
+    entry = entry.model_copy(update={"stages": stages, "recovered": finished_count == len(STAGES)})
     return changed(after, failure_history=(*after.failure_history[:-1], entry))
 
 
-def _tier(world: World, after: JobStatus) -> Tier:
+def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     if after.restored is None:
         return Tier.NONE
     checkpoint = CheckpointId(after.restored.step, after.restored.attempt)
     nodes = world.job.spec.nodes
-    tiers = {tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
-    return next(farthest for farthest in (Tier.S3, Tier.PEER, Tier.MEMORY) if farthest in tiers)
+    tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
+    return next(slowest for slowest in (Tier.S3, Tier.PEER, Tier.MEMORY) if slowest in tiers)
 
 
-def _stages_over(world: World, after: JobStatus) -> int:
+def _count_finished_stages(world: World, after: JobStatus) -> int:
     """Return how many of the sequential recovery stages have finished."""
     reports = world.reports.values()
     if after.state in (State.RUNNING, State.COMPLETE) and after.ranks_started:
@@ -105,60 +105,60 @@ def _stages_over(world: World, after: JobStatus) -> int:
     return STAGES.index("first_step")
 
 
-def _stages(known: Stages, over: int, since_failure: int) -> Stages:
+def _fill_stage_durations(recorded: Stages, finished_count: int, elapsed_milliseconds: int) -> Stages:
     """Set the durations of newly finished recovery stages in milliseconds. The first gets all the unassigned time."""
-    times = {name: getattr(known, name) for name in STAGES}
-    for name in STAGES[:over]:
+    times = {name: getattr(recorded, name) for name in STAGES}
+    for name in STAGES[:finished_count]:
         if times[name] is None:
-            times[name] = max(0, since_failure - sum(time for time in times.values() if time is not None))
-    return known.model_copy(update=times)
+            times[name] = max(0, elapsed_milliseconds - sum(time for time in times.values() if time is not None))
+    return recorded.model_copy(update=times)
 
 
-def _newest_stages(status: JobStatus) -> Stages | None:
+def _get_newest_stages(status: JobStatus) -> Stages | None:
     return status.failure_history[-1].stages if status.failure_history else None
 
 
 # Goodput
 
 
-def _trains_again(before: JobStatus, after: JobStatus) -> bool:
+def _is_first_step(before: JobStatus, after: JobStatus) -> bool:
     """Return whether this status update records the attempt's first step, after which time counts as productive."""
     if before.goodput is None or after.goodput is None:
         return False
     return before.goodput.attempt != after.goodput.attempt == after.attempt
 
 
-def _with_account(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
-    account, completed = before.goodput, world.completed or 0
-    if account is None:
+def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
+    record, completed = before.goodput, world.completed or 0
+    if record is None:
         if not after.ranks_started:
             return after
         start = after.restored.step if after.restored is not None else 0
-        account = accounts.opened(world.now, max(start, completed))
-    failure = _failure_of_this_pass(before, after)
+        record = accounts.opened(world.now, max(start, completed))
+    failure = _find_new_failure(before, after)
     until = accounts.parse_moment(failure.failed_at) if failure is not None and failure.failed_at else world.now
-    account = accounts.stepped(account, before.attempt, completed, until)
+    record = accounts.stepped(record, before.attempt, completed, until)
     if after.ranks_started and not before.ranks_started:
-        account = accounts.resumed(account, world.now)
-        account = accounts.rolled_back(account, after.restored.step if after.restored is not None else 0)
+        record = accounts.resumed(record, world.now)
+        record = accounts.rolled_back(record, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
-        account = accounts.suspended(account, world.now)
-    if after.state is State.COMPLETE and len(account.marks) == 1:  # The restored run was already complete.
-        return changed(after, goodput=account)
-    at = account.marks[-1].elapsed_milliseconds if _is_training(account, after) else accounts.clock(account, world.now)
+        record = accounts.suspended(record, world.now)
+    if after.state is State.COMPLETE and len(record.marks) == 1:  # The restored run was already complete.
+        return changed(after, goodput=record)
+    at = record.marks[-1].elapsed_milliseconds if _is_training(record, after) else accounts.clock(record, world.now)
     return changed(
-        after, goodput=account, ettr=accounts.ettr(account, at), ettr_last_hour=accounts.ettr_last_hour(account, at)
+        after, goodput=record, ettr=accounts.ettr(record, at), ettr_last_hour=accounts.ettr_last_hour(record, at)
     )
 
 
-def _failure_of_this_pass(before: JobStatus, after: JobStatus) -> FailureRecord | None:
+def _find_new_failure(before: JobStatus, after: JobStatus) -> FailureRecord | None:
     """Return the failure that this status update adds, if any. Each attempt has at most one failure."""
     newest = after.failure_history[-1] if after.failure_history else None
-    known = before.failure_history[-1].attempt if before.failure_history else 0
-    return newest if newest is not None and newest.attempt > known else None
+    recorded = before.failure_history[-1].attempt if before.failure_history else 0
+    return newest if newest is not None and newest.attempt > recorded else None
 
 
-def _is_training(account: Goodput, after: JobStatus) -> bool:
+def _is_training(record: Goodput, after: JobStatus) -> bool:
     """Return whether the job is training normally, so that the step in progress must not be counted as lost time."""
-    steps_on = after.state in (State.RUNNING, State.COMPLETE) and after.diagnostics_request_time is None
-    return steps_on and account.attempt == after.attempt
+    is_progressing = after.state in (State.RUNNING, State.COMPLETE) and after.diagnostics_request_time is None
+    return is_progressing and record.attempt == after.attempt

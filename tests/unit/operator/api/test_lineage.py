@@ -3,7 +3,7 @@
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, LineageLink
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_operator.core.status import with_link
-from ciuic_operator.planner.checkpoints.selection import known_attempts
+from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from tests.support.builders import Attempt, CheckpointRef, checkpoint, committed, run_state, status
 
 CHAIN = (
@@ -37,7 +37,7 @@ def test_of_many_attempts_since_the_last_commit_the_way_back_to_it_stays() -> No
         restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
         found = with_link(found, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored))
     assert len(found.lineage) == MAX_LINEAGE_LINKS
-    links = known_attempts(found, run_state(1, attempts=(Attempt(attempt=1),)))
+    links = merge_attempts(found, run_state(1, attempts=(Attempt(attempt=1),)))
     assert filter_by_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]
 
 

@@ -10,7 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CorrelatedFailure, FailureRecord
 from ciuic_operator import planner
 from ciuic_operator.core.model import Fleet, Node, Plan, World
-from ciuic_operator.planner.recovery.backoff import PAUSE_SECONDS, count_failing_jobs
+from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS, count_failing_jobs
 from tests.support.builders import (
     NOW,
     PODS,
@@ -48,13 +48,17 @@ def test_it_waits_and_goes_on_by_itself() -> None:
     held = look(TRIED)
     assert (held.reason, held.status.state, held.status.attempt) == (Reason.CORRELATED_FAILURE, State.RESTARTING, 1)
     assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
-    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.failure_history == TRIED.failure_history
+    assert (
+        held.urgent
+        and held.recheck_after == INITIAL_BACKOFF_SECONDS
+        and held.status.failure_history == TRIED.failure_history
+    )
     again = look(held.status, 5, fleet=Fleet())
     assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == held.status.backoff, (
         "a calm moment ends no pause"
     )
     assert not again.urgent
-    gone_on = look(held.status, PAUSE_SECONDS, fleet=Fleet())
+    gone_on = look(held.status, INITIAL_BACKOFF_SECONDS, fleet=Fleet())
     assert (gone_on.reason, gone_on.status.attempt, gone_on.status.backoff) == (Reason.RANK_KILLED, 2, None)
     assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, "it was not the job's doing"
 
@@ -205,7 +209,7 @@ def test_several_nodes_at_once_are_tried_again_at_once_and_then_later() -> None:
     assert first.status.failure_history[-1].node is None and "2 nodes failed at once" in first.message
     again = first.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
     held = planner.plan(two_lost(again))
-    assert held.reason is Reason.CORRELATED_FAILURE and held.recheck_after == PAUSE_SECONDS
+    assert held.reason is Reason.CORRELATED_FAILURE and held.recheck_after == INITIAL_BACKOFF_SECONDS
 
 
 def test_ranks_of_several_nodes_that_fail_for_one_are_one_failure() -> None:

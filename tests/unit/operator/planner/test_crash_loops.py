@@ -10,7 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, CheckpointRef, FailureRecord, RestartBudget
 from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.planner.recovery.backoff import PAUSE_SECONDS
+from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
 from tests.support.builders import NOW, PODS, AgentFailure, JobStatus, State, ended, job, status, trains, world
 
 
@@ -94,9 +94,13 @@ def test_the_last_try_waits_a_minute() -> None:
     assert held.message.endswith(
         "Stale file handle; the same failure came twice without progress: the restart waits until 2026-11-30T12:01:00Z"
     )
-    assert held.urgent and held.recheck_after == PAUSE_SECONDS and held.status.failure_history == RAN.failure_history
+    assert (
+        held.urgent
+        and held.recheck_after == INITIAL_BACKOFF_SECONDS
+        and held.status.failure_history == RAN.failure_history
+    )
     assert planner.plan(stale(held.status, 59)).recheck_after == 1
-    again = planner.plan(stale(held.status, PAUSE_SECONDS))
+    again = planner.plan(stale(held.status, INITIAL_BACKOFF_SECONDS))
     assert (again.status.attempt, again.status.backoff) == (2, None)
     assert again.status.budget is not None and again.status.budget.used == 1, "it was the job's own"
     stages = again.status.failure_history[-1].stages

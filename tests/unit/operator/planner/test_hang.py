@@ -16,7 +16,7 @@ from ciuic_operator.core.model import EmitEvent, Node, Plan, World
 from ciuic_operator.core.phase_timeouts import pace_key
 from ciuic_operator.diagnosis.heartbeats import ring
 from ciuic_operator.planner import plan
-from ciuic_operator.planner.placement.node_exclusion import looks_elsewhere
+from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, PODS, job, pod, status, trains, world
 from tests.unit.operator.planner_cases.fixtures import silent
 
@@ -250,7 +250,7 @@ def cut_off(nodes: int, *ledger: FailureRecord, seconds: float = 33.0, node: str
 def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> None:
     """One that is cut off from all others goes to another node: where it is, no restart helps."""
     of = cut_off(nodes)
-    assert looks_elsewhere(of)
+    assert needs_free_nodes(of)
     decided = plan(of)
     failure = decided.status.last_failure
     assert failure is not None and (decided.reason, failure.slot) == (Reason.NETWORK_PARTITION, named)

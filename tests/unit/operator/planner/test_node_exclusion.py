@@ -13,7 +13,7 @@ from ciuic_api.wire.messages import GpuFault
 from ciuic_operator import planner
 from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, World
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.planner.placement.node_exclusion import AVOIDED_SECONDS, FITS_NOWHERE_SECONDS, leaves_node
+from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS, UNSCHEDULABLE_SECONDS, decide_exclusion
 from ciuic_trainer.agent.ranks.exit_cause import classify_error
 from tests.support.builders import (
     NOW,
@@ -204,9 +204,9 @@ def test_what_fits_nowhere_else_comes_back() -> None:
     made = NOW + timedelta(seconds=62)
     waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made)
     one.pods = (pod(0), waiting)
-    early = one.at(62 + FITS_NOWHERE_SECONDS - 1, quiet(0, 3))
+    early = one.at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
     assert early.reason == "Unschedulable" and one.avoided() == {"node1": True}
-    plan = one.at(62 + FITS_NOWHERE_SECONDS, quiet(0, 3))
+    plan = one.at(62 + UNSCHEDULABLE_SECONDS, quiet(0, 3))
     assert plan.message == "no other node takes pod tiny-1-2: node1 is used again, in spite of the failures there"
     assert one.avoided() == {"node1": False} and plan.urgent
     assert deleted(one.at(74, quiet(0, 3))) == ["tiny-1-2"]
@@ -230,9 +230,9 @@ def test_a_node_is_like_any_other_after_a_day() -> None:
     one.fails_twice(1, 1)
     one.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
     one.goes_on(61)
-    one.at(60 + AVOIDED_SECONDS - 1, trains(0, 3), trains(1, 3))
+    one.at(60 + EXCLUSION_SECONDS - 1, trains(0, 3), trains(1, 3))
     assert one.avoided() == {"node1": True}
-    plan = one.at(60 + AVOIDED_SECONDS + 1, trains(0, 3), trains(1, 3))
+    plan = one.at(60 + EXCLUSION_SECONDS + 1, trains(0, 3), trains(1, 3))
     assert one.avoided() == {} and plan.actions == ()
 
 
@@ -252,7 +252,7 @@ def test_another_node_has_the_same_devices_and_no_other_taints(
     """Who sees that a GPU is broken taints its node."""
     of = world(job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert leaves_node(of, of.job.status, broken).excluded == leaves
+    assert decide_exclusion(of, of.job.status, broken).excluded == leaves
 
 
 def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_failures_is_not() -> None:
@@ -270,9 +270,9 @@ def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_
         return of, of.job.status
 
     lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
-    after = leaves_node(*seen("bad", "back"), lost).status
+    after = decide_exclusion(*seen("bad", "back"), lost).status
     assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
-    after = leaves_node(*seen("bad"), lost).status
+    after = decide_exclusion(*seen("bad"), lost).status
     assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
         "it may be back sooner than a bad one is well; one with other pods may have room meanwhile"
     )
@@ -286,4 +286,4 @@ def test_the_node_of_a_spare_is_free_if_the_spare_is_well(faults: tuple[GpuFault
     said = replace(of.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
     of = replace(of, agents={**of.agents, spare.uid: said})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert leaves_node(of, of.job.status, broken).excluded is leaves
+    assert decide_exclusion(of, of.job.status, broken).excluded is leaves

@@ -12,7 +12,7 @@ from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import World
-from ciuic_operator.planner.checkpoints.selection import tier
+from ciuic_operator.planner.checkpoints.selection import select_tier
 from tests.support.builders import (
     PODS,
     Attempt,
@@ -169,5 +169,5 @@ def test_a_new_job_does_not_begin_a_run_anew_whose_checkpoints_are_gone() -> Non
 def test_a_neighbour_that_a_new_operator_has_not_heard_may_have_a_copy() -> None:
     """The slot would else look for it in S3 alone, and give up a checkpoint that was never there."""
     reports = {0: quiet(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiet(1, 2)}
-    assert [tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
-    assert tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"
+    assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
+    assert select_tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"
