@@ -1,4 +1,4 @@
-# The operator. Built from the root of the checkout:
+# The operator image. Build it from the repository root:
 #   docker build -f operator/Dockerfile -t ciuic/deepseekjob-operator:0.1.0 .
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
@@ -35,7 +35,7 @@ FROM dependencies
 LABEL org.opencontainers.image.title="deepseekjob-operator" \
       org.opencontainers.image.description="Runs DeepSeekJobs: creates the rank pods and keeps the training alive"
 
-# Our own code is the last layer, so that changing it rebuilds in seconds.
+# The project code is copied last, so that code changes rebuild in seconds.
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY operator/ciuic_operator /opt/ciuic/lib/ciuic_operator
 RUN python -m compileall -q /opt/ciuic/lib

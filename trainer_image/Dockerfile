@@ -1,4 +1,4 @@
-# Agent and trainer, with torch, DeepSpeed and transformers. Built from the root of the checkout:
+# The agent and the trainer, with torch, DeepSpeed and transformers. Build it from the repository root:
 #   docker build -f trainer_image/Dockerfile -t ciuic/deepseek-train:latest .
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
@@ -9,9 +9,8 @@ ARG MARCH_AARCH64=armv8-a
 FROM scratch AS wheels
 
 FROM ${BASE} AS dependencies
-# g++ and python3-dev: DeepSpeed and triton compile at run time what is not compiled here. libibverbs: NCCL opens it
-# for InfiniBand and RoCE. bible-kjv: a text without copyright, for examples and tests. ca-certificates brings openssl,
-# by which agents make their certificates.
+# DeepSpeed and Triton need g++ and python3-dev for JIT compilation. NCCL loads libibverbs for InfiniBand and RoCE.
+# bible-kjv is public-domain sample text. ca-certificates installs openssl, which agents use to create certificates.
 ARG PACKAGES="bible-kjv ca-certificates g++ ibverbs-providers iproute2 libibverbs1 python3 python3-dev python3-venv"
 RUN dpkg -s ${PACKAGES} >/dev/null 2>&1 || { \
       apt-get update && apt-get install -y --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*; }
@@ -32,9 +31,9 @@ RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirem
       --compile-bytecode --find-links /run/build/wheels --requirements /tmp/without-deepspeed.txt; \
     rm -rf /tmp/*
 
-# DeepSpeed is built with the torch above, and with it the operators that a run on CPU would else compile at its start:
-# its shared-memory all-reduce and the Adam of offloaded optimizers. It asks for -march=native, which would tie the
-# image to the machine that built it; its baseline is this instead.
+# Build DeepSpeed against the installed torch, and precompile the shared-memory all-reduce and CPU Adam ops so that jobs
+# do not compile them at startup. These baselines replace -march=native, which would tie the image to the build machine's
+# CPU.
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
 RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirements.txt \
@@ -62,12 +61,12 @@ ENV PATH=/opt/ciuic/venv/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64 \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
-# Loading an operator that was compiled above fails here, not in somebody's first run.
+# Load the precompiled ops, so that a broken op fails the build instead of a training job.
 RUN DS_ACCELERATOR=cpu python -c "import importlib; \
 importlib.import_module('deepspeed.ops.comm.deepspeed_shm_comm_op'); \
 from deepspeed.ops.op_builder import CPUAdamBuilder; CPUAdamBuilder().load()"
 
-# One verse a line, without its reference.
+# Write the sample text with one verse per line and without verse numbers.
 RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' ' -f2- > /opt/ciuic/data/kjv.txt \
     && test "$(wc -c < /opt/ciuic/data/kjv.txt)" -gt 4000000
 
@@ -79,7 +78,7 @@ LABEL org.opencontainers.image.title="deepseek-train" \
       io.ciuic.march.x86_64="${MARCH_X86_64}" \
       io.ciuic.march.aarch64="${MARCH_AARCH64}"
 
-# Our own code is the last layer, so that changing it rebuilds in seconds.
+# The project code is copied last, so that code changes rebuild in seconds.
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \

@@ -1,10 +1,10 @@
-# Only `image` needs a change: to where your nodes can pull the operator's image from.
+# Set `image` and `trainerImage` to images that your nodes can pull. The other values are optional.
 
 image:
   repository: ciuic/deepseekjob-operator
-  # Empty: the chart's appVersion.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # sha256:...; it is taken instead of the tag.
+  # An image digest (sha256:...). It takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -13,15 +13,15 @@ imagePullSecrets: []
 # credentials of those jobs, so use a registry that you control. If it is empty, every job must set spec.image.
 trainerImage: ""
 
-# The CRD and the policies are shared by the whole cluster and stay when the release goes: jobs outlive the operator.
+# The CRD and the admission policies are cluster-wide. They are kept on uninstall, so that existing jobs are not deleted.
 crds:
   install: true
 policies:
   install: true
 
 rbac:
-  # Lets the roles `view`, `edit` and `admin` of each namespace read and write DeepSeekJobs. The two ClusterRoles that say so stay
-  # when the release goes, as jobs do, and when this is switched off later: delete them then.
+  # Extends the built-in `view`, `edit` and `admin` roles to DeepSeekJobs. The two aggregated ClusterRoles are kept if you
+  # uninstall the chart or disable this later; delete them manually.
   aggregate: true
 
 serviceAccount:
@@ -38,18 +38,18 @@ webhook:
   # Choose another port on EKS Fargate, where the kubelet uses it.
   port: 10250
 
-# /metrics, /healthz and /readyz.
+# The port that serves /metrics, /healthz and /readyz.
 metrics:
   port: 8080
 
-# Who can be told in a chat when something happens to a job. Jobs name them: spec.alerts [{receiver: oncall}].
+# Alert receivers. Jobs refer to them by name, for example with spec.alerts: [{receiver: oncall}].
 # docs/alerts.md has an example of each type.
 alerts:
   receivers: []
   # - name: oncall
   #   # wecom, dingtalk, feishu, slack, webhook or alertmanager.
   #   type: wecom
-  #   # Secret of this namespace with the key `url`, and `secret` where messages are signed. It may come or change later.
+  #   # A Secret in the release namespace with the key `url`, plus `secret` for signing. You can create or update it later.
   #   secretName: alerts-oncall
   #   # en or zh.
   #   language: en
@@ -62,14 +62,14 @@ correlatedFailures:
   # The total backoff per job. After it, the restart limits and crash-loop detection apply again. 0 turns this off.
   maxBackoffSeconds: 1800
 
-# Lets those who may exec into rank pods hurt a job on purpose, to see that it recovers: kubectl deepseek chaos. For
-# test clusters; pods that were made before keep what they were made with.
+# Allows users with exec access to training pods to inject faults with `kubectl deepseek chaos`. Use this only in test
+# clusters. A change applies only to new pods.
 chaos:
   allowed: false
 
 # DEBUG, INFO, WARNING or ERROR.
 logLevel: INFO
-# More environment of the operator, name: value.
+# Additional environment variables for the operator, as a map of names to values.
 extraEnv: {}
 
 resources:
@@ -79,7 +79,7 @@ resources:
   limits:
     memory: 1Gi
 
-# While the operator is away jobs go on training, but nothing is restarted.
+# Consider a high priority: while the operator is down, jobs keep training but are not restarted after failures.
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []

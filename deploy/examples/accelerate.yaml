@@ -1,6 +1,6 @@
-# A script by Hugging Face Accelerate with DeepSpeed ZeRO-3. Three calls are ours: it tells its steps, and its state comes back
-# after a failure, from memory or S3. All three do nothing where the script runs without this operator.
-# For the local cluster; elsewhere set spec.image, checkpoint.path and checkpoint.s3, and the keys in tiny-secret.yaml, first.
+# A custom script that uses Hugging Face Accelerate with DeepSpeed ZeRO-3. Three ciuic_trainer calls report progress, save
+# checkpoints and restore them after a failure. They do nothing outside a DeepSeekJob. This example targets the local
+# cluster. On other clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/accelerate.yaml
 #   kubectl deepseek logs accelerate --rank 0 --follow
@@ -10,7 +10,7 @@ metadata:
   name: accelerate
 data:
   train.py: |
-    """A small DeepSeek-V3 reads Python's manual."""
+    """Train a small DeepSeek-V3 model on the Python documentation."""
     import pydoc_data.topics
     import sys
 
@@ -28,8 +28,8 @@ data:
         "zero_optimization": {"stage": 3},
     }
 
-    # Made before the Accelerator, the model is whole and initialised on each rank, and then divided. One that does not fit
-    # into a rank's memory is made behind it, and loads its weights with from_pretrained.
+    # A model that is created before the Accelerator is fully initialized on each rank and then partitioned. If it does
+    # not fit in one rank's memory, create it after the Accelerator with from_pretrained.
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(DeepseekV3Config(
         vocab_size=256, hidden_size=64, intermediate_size=128, moe_intermediate_size=32, num_hidden_layers=2,
@@ -40,8 +40,8 @@ data:
     model.activation_checkpointing_enable()
     accelerator = Accelerator(
         deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=ZERO_3),
-        # On CPUs alone: by itself each rank would take itself for the only one. Never `cpu=True`, which leaves DeepSpeed out
-        # without a word.
+        # Needed only on CPUs, where each rank would otherwise run as a single process. Do not use `cpu=True`, which
+        # silently disables DeepSpeed.
         kwargs_handlers=[InitProcessGroupKwargs(backend="gloo")],
     )
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
@@ -58,7 +58,7 @@ data:
         starts = torch.randint(len(text) - LENGTH, (SAMPLES, 1), generator=generator)
         tokens = text[starts + torch.arange(LENGTH)].to(accelerator.device)
         loss = engine(input_ids=tokens, labels=tokens).loss
-        accelerator.backward(loss)  # with DeepSpeed this makes the optimizer's step as well
+        accelerator.backward(loss)  # With DeepSpeed, this also runs the optimizer step.
         scheduler.step()
         loss = accelerator.reduce(loss.detach(), "mean").item()
         accelerator.print(f"step {step} loss {loss:.6f}", flush=True)
@@ -79,13 +79,13 @@ spec:
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:
-      # The store of the local cluster. Any S3 with conditional writes will do.
+      # The local cluster's S3 store. Any store that supports conditional writes works.
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
     memory:
       everySteps: 10
-      sizeLimit: 64Mi # three times what the ranks of a pod keep
+      sizeLimit: 64Mi # 3 times the checkpoint size per pod
     everySteps: 50
   podTemplate:
     spec:

@@ -1,4 +1,4 @@
-# A 16 B mixture-of-experts model on 8 nodes with 8 GPUs each. The sizes are those of DeepSeek-V2-Lite.
+# Trains a 16B mixture-of-experts model with the sizes of DeepSeek-V2-Lite on 8 nodes with 8 GPUs each.
 #
 #   kubectl apply -f deploy/examples/deepseekjob.yaml
 #   kubectl deepseek status deepseek-moe-16b --watch
@@ -9,25 +9,25 @@ kind: DeepSeekJob
 metadata:
   name: deepseek-moe-16b
   labels:
-    # A rank that dies, a pod that is deleted, a node that is lost: the job goes on from its newest checkpoint.
+    # Resume from the latest checkpoint when a rank crashes, a pod is deleted or a node fails.
     # Without this label (or a spec.watchdog block) nothing is restarted.
     ciuic.io/watchdog: "true"
 spec:
-  nodes: 8 # rank pods
-  ranksPerNode: 8 # training processes in each, one per GPU: 64 in all
-  accelerator: nvidia # asks for nvidia.com/gpu, collectives by NCCL
+  nodes: 8 # training pods
+  ranksPerNode: 8 # processes per pod, one per GPU: the world size is 64
+  accelerator: nvidia # requests nvidia.com/gpu and uses NCCL
   # image: registry.example.com/ml/deepseek-train:0.1.0 # defaults to the chart value trainerImage
 
   training:
     steps: 100000
     model:
-      preset: DeepSeek-V2-Lite # any size may be given beside it, for example numHiddenLayers: 12
-      scoringFunc: sigmoid # that of DeepSeek-V3: a bias keeps the experts evenly used
+      preset: DeepSeek-V2-Lite # you can override any size, for example numHiddenLayers: 12
+      scoringFunc: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
     data:
-      path: s3://my-bucket/tokens # made by `ciuic-tokenize`; shards come to the disk below before they are read
+      path: s3://my-bucket/tokens # created by `ciuic-tokenize`; shards are prefetched to the cache
     sequenceLength: 4096
     microBatchSize: 4
-    gradientAccumulation: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8 M tokens a step
+    gradientAccumulation: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8M tokens per step
     precision: bf16
     learningRate:
       peak: 4.2e-4
@@ -42,41 +42,41 @@ spec:
 
   checkpoint:
     path: s3://my-bucket/deepseek-ckpts
-    run: research/deepseek-moe-16b # outlives this object: a new job with the same run goes on where this one stopped
+    run: research/deepseek-moe-16b # a new job with the same run resumes from this job's checkpoints
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     memory:
-      everySteps: 10 # copies in the pods' memory, which a restart in place reads: 66 GiB a pod for this model
-    everySteps: 200 # uploads to S3, while training goes on
+      everySteps: 10 # in-memory snapshots for fast restarts: 66 GiB per pod for this model
+    everySteps: 200 # checkpoints are uploaded to S3 in the background
     keep:
       last: 5
-      everySteps: 20000 # one of every so many steps stays for good
+      everySteps: 20000 # permanently keep one checkpoint per 20,000 steps
 
   network:
-    interface: ib0 # checked in every pod to exist and be up, then given to NCCL and gloo; the node's, see hostNetwork below
+    interface: ib0 # the node's interface for NCCL and Gloo; see hostNetwork below
     rdma:
-      mode: SharedDevice # of the RDMA shared device plugin; needs its name for the resource
+      mode: SharedDevice # uses the RDMA shared device plugin
       resourceName: rdma/hca_shared_devices_a
       count: 1
 
   memory:
     shm: 64Gi # NCCL's and the data loader's shared memory
-    transparentHugePages: Never # for the training processes, whatever the node has set
+    transparentHugePages: Never # overrides the node's setting for the training processes
 
-  cache: # mounted at /cache; a folder of the node outlives the pod
+  cache: # mounted at /cache; a HostPath cache outlives the pod
     medium: HostPath
     path: /mnt/nvme0/deepseek
 
   runPolicy:
-    startupDeadlineSeconds: 3600 # fail when the pods were not ready after an hour
+    startupDeadlineSeconds: 3600 # fail if the pods are not ready within an hour
 
-  # Told in the chat: a receiver of the chart's alerts.receivers, docs/alerts.md.
+  # Send alerts to a receiver from the chart value alerts.receivers. See docs/alerts.md.
   # alerts:
   #   - receiver: oncall
   #     when: [Restarting, Recovered, Failed]
 
-  podTemplate: # merged over what the operator builds
+  podTemplate: # merged into the pods that the operator builds
     spec:
-      hostNetwork: true # a pod has no interface of its node otherwise; or network.rdma.networks, which brings one with it
+      hostNetwork: true # exposes the node's ib0; alternatively, attach an interface with network.rdma.networks
       tolerations:
         - key: nvidia.com/gpu
           operator: Exists
@@ -91,4 +91,4 @@ spec:
               cpu: "64"
               memory: 256Gi
             limits:
-              memory: 384Gi # the memory tier is added to it
+              memory: 384Gi # the operator adds the memory for snapshots to this limit

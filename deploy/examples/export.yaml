@@ -1,5 +1,5 @@
-# A trained model out of its checkpoints: safetensors, config.json and tokenizer, as the hub has them.
-# Needs a volume for the model, four bytes for each parameter of scratch beside it, and no accelerator.
+# Exports a checkpoint in Hugging Face format: safetensors, config.json and the tokenizer. The volume needs space for the
+# model plus 4 bytes per parameter of temporary files. No accelerator is needed.
 #
 #   kubectl apply -f deploy/examples/export.yaml
 #   kubectl logs -f job/export
@@ -21,8 +21,9 @@ spec:
           args:
             - s3://my-bucket/deepseek-ckpts/default/deepseek-moe-16b   # <checkpoint.path>/<namespace>/<job>, or .../<checkpoint.run>
             - /models/deepseek-moe-16b
-            - --no-tokenizer # or --data=FOLDER with tokenizer.json; left out: the job's training.data.path, if that is a folder here
-            # A store that is not AWS: --endpoint=http://minio:9000 --path-style; an older checkpoint: --checkpoint=1000.a1
+            - --no-tokenizer # or --data=DIR with tokenizer.json; defaults to the job's training.data.path if it is mounted
+            # For a non-AWS store, add --endpoint=http://minio:9000 --path-style. To export an older checkpoint, add
+            # --checkpoint=1000.a1.
           envFrom:
             - secretRef:
                 name: s3-credentials

@@ -1,6 +1,6 @@
-# A script with the Trainer of Hugging Face and DeepSpeed ZeRO-3. What is ours is in one callback: it tells the steps, and the
-# state comes back after a failure, from memory or S3. It does nothing where the script runs without this operator.
-# For the local cluster; elsewhere set spec.image, checkpoint.path and checkpoint.s3, and the keys in tiny-secret.yaml, first.
+# A custom script that uses the Hugging Face Trainer with DeepSpeed ZeRO-3. One callback reports progress, saves
+# checkpoints and restores them after a failure. It does nothing outside a DeepSeekJob. This example targets the local
+# cluster. On other clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/hf-trainer.yaml
 #   kubectl deepseek logs hf-trainer --rank 0 --follow
@@ -10,7 +10,7 @@ metadata:
   name: hf-trainer
 data:
   train.py: |
-    """A small DeepSeek-V3 reads Python's manual."""
+    """Train a small DeepSeek-V3 model on the Python documentation."""
     import os
     import pydoc_data.topics
     import sys
@@ -25,7 +25,7 @@ data:
 
 
     class Manual(torch.utils.data.IterableDataset):
-        """Samples without end, drawn by the number of the step: they go on where the model does."""
+        """An infinite dataset that is seeded by the step number, so it resumes at the same step as the model."""
 
         completed = 0
         text = torch.tensor(list("\n".join(pydoc_data.topics.topics.values()).encode()))
@@ -56,8 +56,8 @@ data:
             progress.step(state.global_step, loss=float(logs["loss"]) if "loss" in logs else None)
 
 
-    # Made before the TrainingArguments, the model is whole and initialised on each rank, and then divided. One that does not
-    # fit into a rank's memory is made behind them, and loads its weights with from_pretrained.
+    # A model that is created before the TrainingArguments is fully initialized on each rank and then partitioned. If it
+    # does not fit in one rank's memory, create it after them with from_pretrained.
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(DeepseekV3Config(
         vocab_size=256, hidden_size=64, intermediate_size=128, moe_intermediate_size=32, num_hidden_layers=2,
@@ -65,8 +65,8 @@ data:
         num_key_value_heads=2, q_lora_rank=None, kv_lora_rank=32, qk_rope_head_dim=16, qk_nope_head_dim=16, v_head_dim=32,
         num_mtp_layers=0, pad_token_id=None, use_cache=False,
     ))
-    # On CPUs alone, with `use_configured_state` below: by itself each rank would take itself for the only one. Never
-    # `use_cpu=True`, which leaves DeepSpeed out without a word.
+    # This and `use_configured_state` are needed only on CPUs, where each rank would otherwise run as a single process. Do
+    # not use `use_cpu=True`, which silently disables DeepSpeed.
     os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
     PartialState(backend="gloo")
     arguments = TrainingArguments(
@@ -98,13 +98,13 @@ spec:
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:
-      # The store of the local cluster. Any S3 with conditional writes will do.
+      # The local cluster's S3 store. Any store that supports conditional writes works.
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
     memory:
       everySteps: 10
-      sizeLimit: 64Mi # three times what the ranks of a pod keep
+      sizeLimit: 64Mi # 3 times the checkpoint size per pod
     everySteps: 50
   podTemplate:
     spec:

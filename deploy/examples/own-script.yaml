@@ -1,6 +1,6 @@
-# Your own script instead of the built-in trainer: whatever starts under torchrun starts here, unchanged. It finds RANK,
-# WORLD_SIZE, LOCAL_RANK, MASTER_ADDR and MASTER_PORT in its environment.
-# For the local cluster; elsewhere set spec.image first.
+# Runs a custom script instead of the built-in trainer. Scripts written for torchrun work unchanged: RANK, WORLD_SIZE,
+# LOCAL_RANK, MASTER_ADDR and MASTER_PORT are set. This example targets the local cluster. On other clusters, set
+# spec.image.
 #
 #   kubectl apply -f deploy/examples/own-script.yaml
 #   kubectl deepseek logs own-script --rank 0 --follow
@@ -10,7 +10,7 @@ metadata:
   name: own-script
 data:
   train.py: |
-    """Linear regression, data parallel. Imports nothing of ours."""
+    """Train a linear regression model with plain PyTorch DDP."""
     import os
     import pathlib
     import time
@@ -26,9 +26,9 @@ data:
     truth = torch.randn(8, 1)
     model = torch.nn.Linear(8, 1)
 
-    # The operator starts a failed script again; what it goes on from is the script's affair. /cache outlives the
-    # process, so rank 0 keeps its state there. With medium EmptyDir, as here, it dies with its pod: a script that is to
-    # survive that writes to a shared volume or to S3. The others get the step by broadcast, the parameters from DDP.
+    # The operator restarts a failed script, but the script must restore its own state. Rank 0 saves it in /cache, which
+    # survives process restarts. An EmptyDir cache is deleted with its pod, so use a shared volume or S3 to survive pod
+    # loss. The other ranks receive the step by broadcast and the parameters from DDP.
     saved = pathlib.Path(os.environ.get("CIUIC_CACHE_DIR", "."), "state.pt")
     first = torch.tensor([0])
     if rank == 0 and saved.exists():

@@ -1,4 +1,4 @@
-# Credentials of the local cluster's throw-away store, for tiny.yaml.
+# Credentials for the local cluster's temporary S3 store, used by tiny.yaml.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,10 +1,10 @@
-# A tiny DeepSeek-architecture model on two CPU pods: what `make demo` runs. Trains in some minutes on two cores.
-# For the local cluster; elsewhere set spec.image, checkpoint.path and checkpoint.s3, and the keys in tiny-secret.yaml, first.
+# Trains a tiny DeepSeek model on two CPU pods in a few minutes. `make demo` runs this job on the local cluster. On other
+# clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/tiny.yaml
 #   kubectl deepseek status tiny --watch
 #
-# Kill something meanwhile and watch it go on:
+# Delete a pod during training and watch the job recover:
 #   kubectl delete pod -l ciuic.io/job=tiny,ciuic.io/slot=1
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
@@ -15,9 +15,9 @@ metadata:
 spec:
   nodes: 2
   ranksPerNode: 1
-  accelerator: cpu # collectives by gloo
+  accelerator: cpu # uses the Gloo backend
   training:
-    # Model, data and learning rate are left at their defaults: the tiny model, on the text that the image brings.
+    # By default, the job trains the Tiny model on the sample text in the image.
     steps: 120
     eval:
       everySteps: 20
@@ -25,7 +25,7 @@ spec:
     path: s3://ckpt/demo
     secretName: tiny-s3
     s3:
-      # The store of the local cluster. Any S3 with conditional writes will do.
+      # The local cluster's S3 store. Any store that supports conditional writes works.
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true

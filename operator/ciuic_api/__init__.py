@@ -1,6 +1,6 @@
-"""What the operator, the agent, the trainer and the command line tool agree on.
+"""The API types and formulas shared by the operator, the agent, the trainer and the CLI.
 
-Pure: no clock, no I/O, no Kubernetes client. Everything may import it; it imports none of the other packages.
+This package performs no I/O, does not read the clock and imports none of the other packages.
 """
 
 GROUP = "ciuic.io"

@@ -1,4 +1,4 @@
-"""One row per accelerator vendor: what differs between them when pods are built and ranks are started."""
+"""Vendor-specific accelerator settings for building pods and starting ranks."""
 
 from dataclasses import dataclass
 
@@ -7,19 +7,20 @@ import msgspec
 
 @dataclass(frozen=True, kw_only=True)
 class Vendor:
+    """The Kubernetes and PyTorch settings for one type of accelerator."""
     resource: str | None
-    """Extended resource asked for once per rank; none on a CPU."""
+    """The Kubernetes extended resource that is requested once per rank, or None for CPUs."""
     backend: str
-    """torch.distributed backend."""
+    """The name of the torch.distributed backend."""
     device: str
-    """torch device module, and DeepSpeed's DS_ACCELERATOR."""
+    """The torch device type, which is also the value of DeepSpeed's DS_ACCELERATOR."""
     interface_env: tuple[tuple[str, str], ...]
-    """(environment name, prefix of the value) that pin the collectives to one network interface."""
+    """The environment variables that bind collectives to one network interface, as (name, value prefix) pairs."""
     forkable: bool = False
-    """Whether a process that has imported torch for this device, and not touched it, may be forked into ranks. False where
-    that was not tried."""
+    """Whether ranks can be forked from a process that has imported torch but not initialized the device. This is False
+    for untested vendors."""
     plugin: str | None = None
-    """Module to import before torch knows the device."""
+    """The Python module that must be imported to register the device with torch."""
 
 
 VENDORS: dict[str, Vendor] = {
@@ -52,16 +53,18 @@ VENDORS: dict[str, Vendor] = {
         interface_env=(("NCCL_SOCKET_IFNAME", "="), ("GLOO_SOCKET_IFNAME", "")),
     ),
 }
-"""`=` before a name asks NCCL and HCCL for exactly that interface: `ib1` alone would also match `ib10`. Gloo takes names."""
+"""The built-in accelerator vendors. The `=` prefix makes NCCL and HCCL match an interface name exactly; without it, `ib1`
+also matches `ib10`. Gloo always matches exactly."""
 CUSTOM = "custom"
-"""Said instead of a name of VENDORS: the job brings a row of its own."""
+"""The value of `spec.accelerator` for jobs that define their own vendor settings."""
 
 
 def row_of(text: str) -> Vendor:
-    """What `text_of` made. Raises KeyError for a name that is none."""
+    """Return the accelerator settings for a built-in vendor name or a JSON definition. Raises KeyError for an unknown
+    name."""
     return msgspec.json.decode(text, type=Vendor) if text.startswith("{") else VENDORS[text]
 
 
 def text_of(vendor: Vendor) -> str:
-    """How a row of the job's own is told to agents and ranks; others are told by name."""
+    """Serialize custom accelerator settings to JSON, to pass them to agents and ranks."""
     return msgspec.json.encode(vendor).decode()

@@ -1,4 +1,4 @@
-"""What NVIDIA's driver wants done about a GPU, by nvmlDeviceGpuRecoveryAction_t. Used by the operator and the tool."""
+"""The GPU recovery actions that the NVIDIA driver can request (nvmlDeviceGpuRecoveryAction_t)."""
 
 import enum
 from collections.abc import Mapping
@@ -16,6 +16,6 @@ DRIVER_WANTS: Mapping[int, Remedy] = {
     6: Remedy.RESET,
     7: Remedy.REBOOT,
 }
-"""No new process can use the GPU before that."""
+"""Maps NVML recovery action codes to the repair that is required before a new process can use the GPU."""
 RESET_SOON = 4
-"""What runs may run on; a part of the GPU is out of use until it is reset."""
+"""The NVML recovery action code for a GPU that is degraded until its next reset. Running processes can continue."""

@@ -1,4 +1,4 @@
-"""Labels, annotations, derived names and their lengths. Used by the manifests, the observer, the hub and the CLI."""
+"""Label keys, annotation keys and the naming rules for a job's pods."""
 
 import re
 
@@ -6,13 +6,13 @@ LABEL_WATCHDOG = "ciuic.io/watchdog"
 ANNOTATION_CHECKPOINT_PATH = "ciuic.io/checkpoint-path"
 ANNOTATION_TAKE_OVER = "ciuic.io/take-over-run"
 ANNOTATION_RESTART = "ciuic.io/restarted-at"
-"""Of a job: a new value, a moment for example, has its ranks restarted once."""
+"""A job annotation that restarts the ranks once each time its value, usually a timestamp, changes."""
 ANNOTATION_CHAOS = "ciuic.io/chaos"
-"""Of a rank pod: `allowed` where its ranks may be hurt on purpose."""
+"""A pod annotation that is set to `allowed` if fault injection is enabled."""
 ANNOTATION_AVOID = "ciuic.io/avoid-nodes"
-"""Of a job: names of nodes, with commas between them, that its new pods keep off."""
+"""A job annotation with a comma-separated list of nodes on which new pods must not run."""
 ANNOTATION_HUB = "ciuic.io/agent-server"
-"""Of a rank pod: the address and the authority that its agent was told, as the operator's own say them."""
+"""A pod annotation with the URL and CA fingerprint of the operator that the pod's agent connects to."""
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 
@@ -22,18 +22,19 @@ LABEL_SLOT = "ciuic.io/slot"
 LABEL_INCARNATION = "ciuic.io/incarnation"
 
 RECORD = re.compile(r'\{"kind": "[a-z-]+", "time": ')
-"""So begins a line of a rank's output that is for programs. Rank 0 says the same in words."""
+"""Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""
 
 CONTAINER = "trainer"
-"""The container of a rank pod that holds the agent and its ranks. A podTemplate refines it by this name."""
+"""The name of the container that runs the agent and its ranks. A podTemplate uses this name to customize it."""
 
 SPARE = -1
-"""Stands where a slot would: of a pod that waits for one. Its label says `spare`."""
+"""The slot (pod index) value of a spare pod, which has no slot yet. Its slot label is `spare`."""
 NO_SLOT = -2
-"""Of a pod whose labels name none: it is nobody's rank, whoever owns it."""
+"""The slot (pod index) value of a pod whose slot label is missing or invalid. Such a pod never runs ranks."""
 
 MAX_JOB_NAME = 50
-"""`<job>-spare-<incarnation>` must stay a DNS label of 63 characters: 6 digits of incarnation, 2 dashes."""
+"""The maximum length of a job name. The pod name `<job>-spare-<incarnation>` must fit in a 63-character DNS label with a
+6-digit incarnation."""
 
 PROTOCOL_ENV = (
     "RANK",
@@ -48,11 +49,11 @@ PROTOCOL_ENV = (
     "TORCHELASTIC_RESTART_COUNT",
     "CIUIC_AGENT_CONFIG",
 )
-"""Environment names that the protocol owns: a podTemplate that sets one is refused."""
+"""The environment variables that the operator and the agent reserve. A podTemplate that sets one is rejected."""
 
 
 def node_names(text: str) -> tuple[str, ...]:
-    """Of an annotation that lists nodes, each once; whether they are names is another question."""
+    """Split a comma-separated list of node names and remove duplicates. The names are not validated."""
     return tuple(dict.fromkeys(name for part in text.split(",") if (name := part.strip())))
 
 
@@ -67,12 +68,12 @@ def slot_of(label: str | None) -> int:
 
 
 def pod_name(job: str, slot: int, incarnation: int) -> str:
-    """As it is made: a spare keeps its name when it gets a slot, and a number of its own there."""
+    """Return the name for a new pod. A promoted spare keeps this name, although its slot and incarnation change."""
     return f"{job}-{slot_label(slot)}-{incarnation}"
 
 
 def token_audience(namespace: str, name: str, uid: str) -> str:
-    """The audience of a rank pod's token: names one job object, so that no other job's pod can speak for it."""
+    """Return the audience of a pod's service account token. It identifies one job, so pods cannot impersonate other jobs."""
     return f"deepseekjob/{namespace}/{name}/{uid}"
 
 

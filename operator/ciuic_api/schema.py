@@ -1,4 +1,4 @@
-"""The base of every API model: camelCase outside, snake_case inside, unknown fields refused, values frozen."""
+"""The base class and the validation helpers for API models."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,12 +9,13 @@ from pydantic.alias_generators import to_camel
 
 
 class Schema(BaseModel):
+    """An immutable API model that uses camelCase in JSON and snake_case in Python, and rejects unknown fields."""
     model_config = ConfigDict(
         alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True, use_attribute_docstrings=True
     )
 
     def to_json(self) -> dict[str, Any]:
-        """As the API server holds it: camelCase, absent fields left out."""
+        """Serialize the model as the API server stores it, with camelCase keys and without unset optional fields."""
         return self.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 
@@ -30,9 +31,9 @@ class Truncated:
 
 
 def cel(rule: str, message: str, field_path: str | None = None) -> dict[str, str]:
-    """One x-kubernetes-validations entry. `message` names field and remedy; `rule` sees the value as `self`.
+    """Build one x-kubernetes-validations entry from a CEL rule and a message that names the field and the remedy.
 
-    A message with the values in it (messageExpression) is beyond what the API server lets a schema cost.
+    Messages are static, because messageExpression would exceed the API server's cost limit for this schema.
     """
     entry = {"rule": rule, "message": message}
     if field_path is not None:
@@ -41,28 +42,29 @@ def cel(rule: str, message: str, field_path: str | None = None) -> dict[str, str
 
 
 def rules(*entries: dict[str, str]) -> dict[str, Any]:
-    """For json_schema_extra."""
+    """Wrap CEL validation rules for use as pydantic's `json_schema_extra`."""
     return {"x-kubernetes-validations": list(entries)}
 
 
 def bounded(field: str, low: int | float, high: int | float, remedy: str) -> Any:
-    """A number from `low` to `high`, as a CEL rule: the server's own `minimum` would not say what to do instead."""
+    """Declare a numeric field with an inclusive range. A CEL rule enforces it, so that the error can include a remedy."""
     message = f"{field} must be from {low} to {high}; {remedy}"
     rule = cel(f"self >= {_literal(low)} && self <= {_literal(high)}", message)
     return Field(json_schema_extra={"minimum": low, "maximum": high} | rules(rule))
 
 
 def folder(field: str) -> Any:
-    """A place that ranks read from: known at once where it can be none."""
+    """Declare a field that must be an absolute directory path or an S3 URI."""
     message = (
-        f"{field} must be a folder in the pod, as /data/x, or in S3, as s3://bucket/x; download it first from elsewhere"
+        f"{field} must be a directory in the pod, such as /data/x, or an S3 URI, such as s3://bucket/x; copy the files to"
+        " one of these first"
     )
     rule = cel("self.startsWith('/') || self.startsWith('s3://')", message)
     return Field(min_length=1, max_length=1024, json_schema_extra=rules(rule))
 
 
 def out_of_bounds(value: Schema) -> Iterator[str]:
-    """The sentences of `bounded` for what no API server has seen: fields of `value`, and of the schemas in it."""
+    """Yield an error for each out-of-range number in a model and its nested models, without using an API server."""
     for name, info in type(value).model_fields.items():
         field = getattr(value, name)
         extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
@@ -75,7 +77,7 @@ def out_of_bounds(value: Schema) -> Iterator[str]:
 
 
 def without_nulls(value: Any) -> Any:
-    """A key that YAML leaves empty says nothing, but in a model's config.json."""
+    """Remove keys with null values recursively, except in a model's `config`, where null is a meaningful value."""
     if isinstance(value, dict):
         return {key: one if key == "config" else without_nulls(one) for key, one in value.items() if one is not None}
     return [without_nulls(one) for one in value] if isinstance(value, list) else value
@@ -96,7 +98,7 @@ _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "
 
 
 def quantity_bytes(text: str) -> int:
-    """Bytes of a quantity such as 512Mi, rounded up. Raises ValueError on anything else."""
+    """Convert a Kubernetes quantity such as 512Mi to bytes, rounding up. Raises ValueError if it is invalid."""
     digits = text.rstrip("kKMGTPEim")
     unit = text[len(digits) :]
     try:

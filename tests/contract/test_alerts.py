@@ -1,4 +1,4 @@
-"""What the chart lets through the operator understands, and docs/alerts.md tells all of it."""
+"""Checks that the chart, the operator and docs/alerts.md agree on alert configuration."""
 
 import json
 import re
@@ -17,7 +17,7 @@ DOC = (ROOT / "docs/alerts.md").read_text()
 SAMPLES: list[dict[str, Any]] = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", DOC, re.S)]
 
 
-def test_the_charts_schema_is_the_operators() -> None:
+def test_chart_schema_matches_operator_validation() -> None:
     assert RECEIVER["type"]["enum"] == list(ReceiverType) and RECEIVER["language"]["enum"] == list(LANGUAGES)
     assert RECEIVER["name"]["maxLength"] == RECEIVER_NAME_MAX
     assert RECEIVER["namespaces"]["items"]["pattern"] == NAMESPACE_PATTERN
@@ -31,7 +31,7 @@ def test_the_charts_schema_is_the_operators() -> None:
         assert by_schema == by_operator, name
 
 
-def test_the_samples_can_be_used() -> None:
+def test_documented_samples_are_valid() -> None:
     tried = set()
     for sample in SAMPLES:
         for entry in sample.get("alerts", {}).get("receivers", ()):
@@ -43,5 +43,5 @@ def test_the_samples_can_be_used() -> None:
 
 
 @pytest.mark.parametrize("word", [*AlertKind, *ReceiverType])
-def test_every_kind_and_type_is_told(word: str) -> None:
+def test_every_alert_kind_and_receiver_type_is_documented(word: str) -> None:
     assert f"| `{word}` |" in DOC

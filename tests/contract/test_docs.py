@@ -1,4 +1,4 @@
-"""What README and docs tell people to type, to open and to apply exists."""
+"""Checks the commands, links and YAML samples in the documentation."""
 
 import re
 from typing import Any
@@ -20,14 +20,14 @@ SAMPLES = [
     for page, text in TEXTS.items()
     for block in re.findall(r"```yaml\n(.*?)```", text, re.S)
     for sample in yaml.safe_load_all(block)
-    if "receivers" not in sample.get("alerts", ())  # the chart's values: test_alerts.py
+    if "receivers" not in sample.get("alerts", ())  # test_alerts.py checks the chart values.
     and sample.get("kind", KIND) == KIND
 ]
 BASE: dict[str, Any] = {"nodes": 2, "training": {"steps": 9}, "checkpoint": {"path": "s3://my-bucket/ckpts"}}
 
 
 def whole(sample: dict[str, Any]) -> dict[str, Any]:
-    """The spec that a sample is a part of."""
+    """Expand a partial YAML sample into a complete job spec."""
     spec = sample.get("spec", sample)
     if {"apiVersion", "command"} & {*sample, *spec}:
         return dict(spec)
@@ -37,12 +37,12 @@ def whole(sample: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("page", "sample"), SAMPLES, ids=[f"{page}-{next(iter(sample))}" for page, sample in SAMPLES])
-def test_a_sample_is_valid(page: str, sample: dict[str, Any]) -> None:
+def test_yaml_sample_is_valid(page: str, sample: dict[str, Any]) -> None:
     JobSpec.model_validate(whole(sample))
 
 
 def anchors(text: str) -> set[str]:
-    """Of the headings, as forges make them."""
+    """Return the link anchors that GitHub generates for the headings of a Markdown page."""
     return {
         re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
         for heading in re.findall(r"^#+ (.+)$", text, re.MULTILINE)
@@ -50,7 +50,7 @@ def anchors(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("page", TEXTS)
-def test_links_lead_somewhere(page: str) -> None:
+def test_relative_links_resolve(page: str) -> None:
     for link in re.findall(r"\]\(([^)\s]+)\)", TEXTS[page]):
         if "://" in link:
             continue
@@ -60,7 +60,7 @@ def test_links_lead_somewhere(page: str) -> None:
         assert not anchor or anchor in anchors(target.read_text()), link
 
 
-def test_commands_have_the_options_that_are_told() -> None:
+def test_documented_cli_options_exist() -> None:
     commands: dict[str, Any] = vars(typer.main.get_command(app))["commands"]
     told = [line for text in TEXTS.values() for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
     assert len(told) > 10
@@ -70,7 +70,7 @@ def test_commands_have_the_options_that_are_told() -> None:
         assert {word for word in words if word.startswith("-")} <= options, line
 
 
-def test_the_images_that_people_build_are_those_that_the_chart_runs() -> None:
+def test_documented_image_tags_match_the_chart_version() -> None:
     chart = yaml.safe_load((ROOT / "charts/deepseekjob/Chart.yaml").read_text())
     tags = [tag for text in TEXTS.values() for tag in re.findall(r"/ml/deepseek-train:([\w.]+)", text)]
     tags += re.findall(r"deepseekjob-operator:([\w.]+)", TEXTS["README.md"])

@@ -23,7 +23,7 @@ JOBS = [(name, document) for name, document in DOCUMENTS if document["kind"] == 
 
 
 def spec_of(document: dict[str, Any]) -> JobSpec:
-    """With the label's path put where the webhook puts it."""
+    """Parse a job's spec, copying the checkpoint path label into it as the webhook does."""
     path = document["metadata"].get("labels", {}).get(names.ANNOTATION_CHECKPOINT_PATH)
     spec = document["spec"]
     if path:
@@ -36,14 +36,14 @@ def example(file: str) -> JobSpec:
     return spec_of(found)
 
 
-def test_the_examples_are_there() -> None:
+def test_expected_examples_exist() -> None:
     jobs = {"deepseekjob.yaml", "tiny.yaml", "own-script.yaml", "accelerate.yaml", "hf-trainer.yaml"}
     assert {file.name for file in FILES} == {*jobs, "checkpoint-label.yaml", "tiny-secret.yaml", "export.yaml"}
 
 
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
 def test_an_example_is_a_valid_job(file: str, document: dict[str, Any]) -> None:
-    """Unknown fields are refused by the models."""
+    """Parsing also catches misspelled fields, because the models reject unknown fields."""
     assert document["apiVersion"] == API_VERSION
     assert len(document["metadata"]["name"]) <= names.MAX_JOB_NAME
     spec = spec_of(document)
@@ -77,7 +77,7 @@ def test_label_example_uses_the_articles_labels() -> None:
     }
 
 
-def test_the_articles_job() -> None:
+def test_main_example_matches_the_article_configuration() -> None:
     spec = example("deepseekjob.yaml")
     assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, None)
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.SHARED_DEVICE
@@ -86,14 +86,14 @@ def test_the_articles_job() -> None:
     assert 15.5e9 < spec.training.model.outline().parameters < 16.5e9
 
 
-def test_the_secret_is_the_one_that_tiny_names() -> None:
+def test_tiny_example_references_the_example_secret() -> None:
     (secret,) = [document for name, document in DOCUMENTS if name == "tiny-secret.yaml"]
     checkpoint = example("tiny.yaml").checkpoint
     assert checkpoint is not None and checkpoint.secret_name == secret["metadata"]["name"]
     assert {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"} <= set(secret["stringData"])
 
 
-def test_the_own_script_imports_nothing_of_ours() -> None:
+def test_custom_script_does_not_import_project_packages() -> None:
     (config,) = [d for name, d in DOCUMENTS if name == "own-script.yaml" and d["kind"] == "ConfigMap"]
     imported = {
         (node.module or "") if isinstance(node, ast.ImportFrom) else node.names[0].name

@@ -1,4 +1,4 @@
-"""What is generated equals what is committed, and the CRD is as Kubernetes takes it."""
+"""Checks that generated files are up to date and that the CRD meets the requirements of Kubernetes."""
 
 import importlib.util
 import json
@@ -21,7 +21,7 @@ SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["sc
 
 
 def load_generator() -> ModuleType:
-    """tools/ is no package on the path of the tests."""
+    """Load a fresh copy of tools/gen.py that a test can modify."""
     spec = importlib.util.spec_from_file_location("gen", ROOT / "tools/gen.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -29,14 +29,14 @@ def load_generator() -> ModuleType:
     return module
 
 
-def test_committed_files_are_what_the_models_and_the_chart_make() -> None:
+def test_generated_files_are_up_to_date() -> None:
     generator = load_generator()
     assert generator.check(generator.find_helm()) == [], "run `make gen` and commit what it writes"
 
 
 @pytest.fixture
 def copy(tmp_path: Path) -> ModuleType:
-    """A generator that works on a copy of what it reads and writes, to be broken by a test."""
+    """Return a generator that works on temporary copies of its input and output files."""
     generator = load_generator()
     for path in (generator.CHART, ROOT / "docs"):
         shutil.copytree(path, tmp_path / path.relative_to(ROOT))
@@ -57,22 +57,22 @@ def edit(path: Path, old: str, new: str) -> None:
     ("file", "old", "new", "seen_in"),
     [
         ("charts/deepseekjob/templates/crd.yaml", "maxLength: 1024", "maxLength: 1025", "crd.yaml"),
-        ("docs/api.md", "Tokens per sample.", "Tokens.", "api.md"),
-        ("docs/reasons.md", "All ranks train.", "It trains.", "reasons.md"),
+        ("docs/api.md", "tokens per sample.", "tokens.", "api.md"),
+        ("docs/reasons.md", "# Reasons", "# Causes", "reasons.md"),
         ("deploy/install.yaml", "maxLength: 1024", "maxLength: 1025", "install.yaml"),
         ("deploy/install.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
         ("charts/deepseekjob/templates/deployment.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
         ("charts/deepseekjob/values.yaml", "port: 8443", "port: 8444", "install.yaml"),
     ],
 )
-def test_a_stale_or_edited_copy_is_seen_without_helm(
+def test_stale_or_edited_file_is_detected_without_helm(
     copy: ModuleType, file: str, old: str, new: str, seen_in: str
 ) -> None:
     edit(copy.ROOT / file, old, new)
     assert any(seen_in in problem for problem in copy.check(None))
 
 
-def test_a_change_of_the_models_needs_no_helm(copy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_change_regenerates_without_helm(copy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     changed = json.loads(json.dumps(custom_resource_definition()).replace("it is the number of rank pods", "a number"))
     monkeypatch.setattr(copy, "custom_resource_definition", lambda: changed)
     assert {problem.split(" ")[0].rpartition("/")[2] for problem in copy.check(None)} == {"crd.yaml", "install.yaml"}
@@ -81,13 +81,13 @@ def test_a_change_of_the_models_needs_no_helm(copy: ModuleType, monkeypatch: pyt
     assert copy.check(None) == []
 
 
-def test_a_change_of_the_chart_without_helm_says_so(copy: ModuleType) -> None:
+def test_chart_change_without_helm_reports_the_stale_file(copy: ModuleType) -> None:
     edit(copy.CHART / "values.yaml", "port: 8443", "port: 8444")
     assert copy.write(None) == [copy.INSTALL]
 
 
 def test_the_crd_is_small_enough_for_kubectl_apply() -> None:
-    """kubectl keeps a copy in an annotation of 256 KiB at most."""
+    """kubectl apply stores a copy of the CRD in an annotation, which is limited to 256 KiB."""
     assert len(json.dumps(custom_resource_definition())) < 200_000
 
 
@@ -100,7 +100,7 @@ def walk(node: dict[str, Any], path: str) -> Any:
             yield from walk(node[key], f"{path}[]")
 
 
-def test_each_field_of_the_spec_says_what_it_means() -> None:
+def test_every_spec_field_has_a_description() -> None:
     silent = [
         path
         for path, node in walk(SCHEMA["properties"]["spec"], "spec")
@@ -109,8 +109,8 @@ def test_each_field_of_the_spec_says_what_it_means() -> None:
     assert silent == []
 
 
-def test_all_that_rules_read_has_a_maximum() -> None:
-    """Otherwise the server's cost estimate of a rule is unbounded and the CRD refused."""
+def test_every_string_list_and_map_has_a_maximum_size() -> None:
+    """Without size limits, the estimated CEL cost is unbounded and the API server rejects the CRD."""
     unbounded = [
         path
         for path, node in walk(SCHEMA["properties"]["spec"], "spec")
@@ -129,8 +129,8 @@ def test_each_message_names_field_and_remedy() -> None:
         assert not message.endswith("."), message
 
 
-def test_fields_whose_change_is_ruled_exist() -> None:
-    """A renamed field would leave its rule behind, and the server would refuse the CRD."""
+def test_transition_rules_refer_to_existing_fields() -> None:
+    """The API server rejects a CRD whose rules refer to a field that has been renamed."""
     for dotted in (*FIXED, *WHILE_SUSPENDED):
         node = SCHEMA["properties"]["spec"]
         for name in dotted.split("."):
@@ -147,7 +147,7 @@ def test_documentation_names_every_field_and_reason() -> None:
         assert f"`{reason.value}`" in reasons and reason.meaning in reasons
 
 
-def test_the_policy_and_the_crd_agree_on_what_a_path_is() -> None:
+def test_policy_and_crd_use_the_same_path_pattern() -> None:
     path = SCHEMA["properties"]["spec"]["properties"]["checkpoint"]["properties"]["path"]
     (rule,) = path["x-kubernetes-validations"]
     pattern = rule["rule"].removeprefix("self.matches('").removesuffix("')")

@@ -1,7 +1,4 @@
-"""The operator's pod: asks for nothing that it does not need, is told what it reads.
-
-Read from install.yaml, which is rendered from the chart.
-"""
+"""Checks the security settings and configuration of the operator's Deployment in install.yaml."""
 
 from typing import Any
 
@@ -15,7 +12,7 @@ POD: dict[str, Any] = DEPLOYMENT["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 
 
-def test_one_operator_at_a_time() -> None:
+def test_deployment_runs_a_single_replica() -> None:
     assert DEPLOYMENT["spec"]["replicas"] == 1 and DEPLOYMENT["spec"]["strategy"] == {"type": "Recreate"}
 
 
@@ -33,18 +30,18 @@ def test_the_root_file_system_is_read_only() -> None:
     assert [mount["mountPath"] for mount in CONTAINER["volumeMounts"]] == ["/tmp"]
 
 
-def test_probes_ask_the_metrics_port() -> None:
+def test_probes_use_the_metrics_port() -> None:
     ports = {port["name"] for port in CONTAINER["ports"]}
     for probe, path in (("livenessProbe", "/healthz"), ("readinessProbe", "/readyz")):
         assert CONTAINER[probe]["httpGet"] == {"path": path, "port": "metrics"} and "metrics" in ports
 
 
-def test_no_image_is_pulled_by_a_moving_tag() -> None:
+def test_image_tag_is_pinned() -> None:
     assert CONTAINER["imagePullPolicy"] == "IfNotPresent"
     assert CONTAINER["image"].rpartition(":")[2] not in ("", "latest", "dev")
 
 
-def test_the_operator_reads_what_the_chart_sets() -> None:
+def test_operator_reads_every_variable_that_the_chart_sets() -> None:
     source = (ROOT / "operator/ciuic_operator/core/settings.py").read_text()
     for entry in CONTAINER["env"]:
         assert f'"{entry["name"]}"' in source, entry["name"]

@@ -1,4 +1,4 @@
-"""Where code may lie, and what pyproject.toml's import contracts (tools/check holds them) do not see."""
+"""Checks source layout rules that the import contracts in pyproject.toml cannot express."""
 
 import ast
 import tomllib
@@ -14,12 +14,12 @@ PURE = CONTRACTS["pure"]["source_modules"]
 
 
 def test_operator_has_no_init() -> None:
-    """It would shadow the standard library's `operator` for whoever has the checkout's root on sys.path."""
+    """An `operator` package would shadow the standard library module when the repository root is on sys.path."""
     assert not (ROOT / "operator/__init__.py").exists()
 
 
-def test_what_not_every_device_has_is_imported_where_it_is_used() -> None:
-    """At the top of a module it would keep the trainer from starting on all others."""
+def test_device_specific_packages_are_imported_lazily() -> None:
+    """A top-level import of a device-specific package would break the trainer on other devices."""
     for path in (ROOT / "trainer_image").rglob("*.py"):
         at_once = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.Import | ast.ImportFrom)]
         names = {getattr(node, "module", None) or node.names[0].name for node in at_once}
@@ -37,8 +37,8 @@ def module_files(module: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("module", PURE)
-def test_pure_modules_never_ask_for_the_time(module: str) -> None:
-    """`datetime` as a type is allowed there, the clock is not: time is an argument."""
+def test_pure_modules_do_not_read_the_clock(module: str) -> None:
+    """Pure modules can use the `datetime` type, but must receive the current time as an argument."""
     for file in module_files(module):
         for node in ast.walk(ast.parse(file.read_text())):
             if not isinstance(node, ast.Attribute) or node.attr not in ("now", "utcnow", "today"):

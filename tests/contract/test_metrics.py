@@ -1,4 +1,4 @@
-"""docs/metrics.md lists exactly what is exported. Dashboards and alert rules name it: a change here breaks somebody's."""
+"""Checks that docs/metrics.md matches the exported metrics, which dashboards and alert rules depend on."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_towar
 
 
 def exported() -> Metrics:
-    """With one sample at least of everything."""
+    """Return operator metrics that have at least one sample in every metric family."""
     metrics = Metrics()
     running = JobStatus(
         state=State.RUNNING,
@@ -47,7 +47,7 @@ def exported() -> Metrics:
 
 
 def rows() -> dict[str, tuple[str, frozenset[str], str]]:
-    """Type, labels and meaning by name."""
+    """Return the documented type, labels and help text of each metric, by name."""
     found = {}
     for line in DOCS.read_text().splitlines():
         if line.startswith("| `deepseekjob_"):
@@ -56,7 +56,7 @@ def rows() -> dict[str, tuple[str, frozenset[str], str]]:
     return found
 
 
-def test_the_page_and_the_code_say_the_same() -> None:
+def test_documented_metrics_match_exported_metrics() -> None:
     families = {}
     for family in text_string_to_metric_families(exported().text().decode()):
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
@@ -65,7 +65,7 @@ def test_the_page_and_the_code_say_the_same() -> None:
     assert families == rows()
 
 
-def test_the_page_names_every_stage() -> None:
+def test_every_recovery_stage_is_documented() -> None:
     text = DOCS.read_text()
     assert [name for name in STAGES if f"| `{name}` |" not in text] == []
 
@@ -74,7 +74,7 @@ def lines(metrics: Metrics) -> set[str]:
     return set(metrics.text().decode().splitlines())
 
 
-def test_a_job_s_accounts_are_its_status() -> None:
+def test_job_metrics_reflect_the_job_status() -> None:
     found = lines(exported())
     of = 'name="tiny",namespace="team"'
     assert {
@@ -94,7 +94,7 @@ def test_a_job_s_accounts_are_its_status() -> None:
     assert not any(line.startswith('deepseekjob_job_ettr_ratio{name="other"') for line in found), "unknown is not zero"
 
 
-def test_a_recovery_is_counted_once_when_it_is_over() -> None:
+def test_recovery_is_counted_once_on_completion() -> None:
     metrics = Metrics()
     under_way = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
     stages = Stages(detect=500, decide=0, kill=1000, pods=0, restore=250, start=4000, first_step=2000)

@@ -1,4 +1,4 @@
-"""The chart's roles grant exactly what the operator's calls need: nothing missing, nothing more."""
+"""Checks that the chart's roles grant exactly the permissions that the operator needs."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -13,11 +13,11 @@ OPERATOR = "deepseekjob"
 CA_SECRET = "deepseekjob-hub-ca"
 
 Right = tuple[str, str, str, str, tuple[str, ...]]
-"""Scope, API group, resource, verb, resource names."""
+"""An RBAC permission, as (scope, API group, resource, verb, resource names)."""
 
 
 def bound_roles() -> Iterable[tuple[str, dict[str, Any]]]:
-    """Each role that is bound to the operator's ServiceAccount, with where it holds."""
+    """Yield the scope and definition of each role that is bound to the operator's ServiceAccount."""
     for binding in DOCUMENTS:
         if not binding["kind"].endswith("RoleBinding"):
             continue
@@ -66,7 +66,7 @@ def test_roles_grant_nothing_more() -> None:
     assert granted() - needed() == set()
 
 
-def test_the_secret_is_the_one_that_the_operator_is_told_of() -> None:
+def test_role_and_deployment_name_the_same_ca_secret() -> None:
     (deployment,) = [d for d in DOCUMENTS if d["kind"] == "Deployment"]
     env = {e["name"]: e.get("value") for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
     assert env["CIUIC_HUB_CA_SECRET"] == CA_SECRET

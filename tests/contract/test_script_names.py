@@ -1,6 +1,6 @@
-"""Files in a folder from which a script is run must not hide a module of the standard library.
+"""Checks that files in script directories do not shadow standard library modules.
 
-Python puts a script's own folder first on its path: a `venv.py` beside it is what `import venv` then finds.
+Python puts a script's directory first on sys.path, so `import venv` would find a `venv.py` in that directory.
 """
 
 import sys
@@ -10,7 +10,7 @@ import pytest
 from tests.support import ROOT
 
 
-@pytest.mark.parametrize("folder", ["tools", "deploy/localcluster"])
-def test_no_script_folder_hides_the_standard_library(folder: str) -> None:
-    hiding = {path.stem for path in (ROOT / folder).iterdir()} & (sys.stdlib_module_names - {"__main__"})
-    assert not hiding
+@pytest.mark.parametrize("directory", ["tools", "deploy/localcluster"])
+def test_scripts_do_not_shadow_the_standard_library(directory: str) -> None:
+    shadowed = {path.stem for path in (ROOT / directory).iterdir()} & (sys.stdlib_module_names - {"__main__"})
+    assert not shadowed

@@ -1,4 +1,4 @@
-{{- /* Names are made from the release, so that two releases never meet, not even in kube-system. */ -}}
+{{- /* Names include the release name, so that releases do not collide, even in kube-system. */ -}}
 
 {{- define "deepseekjob.fullname" -}}
 {{- $asked := ternary "^[a-z][a-z0-9-]*$" "^[a-z0-9-]*$" (semverCompare "<1.36-0" .Capabilities.KubeVersion.Version) -}}
@@ -12,7 +12,7 @@
 {{- end -}}
 {{- end -}}
 
-{{- /* For objects outside the release's namespace. */ -}}
+{{- /* The name for objects outside the release namespace. */ -}}
 {{- define "deepseekjob.clusterName" -}}
 {{- printf "%s.%s" .Release.Namespace (include "deepseekjob.fullname" .) -}}
 {{- end -}}
@@ -47,7 +47,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 
-{{- /* What the operator is told of the receivers: everything but their Secrets, which are mounted. */ -}}
+{{- /* The alert receivers as JSON for the operator. Their Secrets are mounted separately. */ -}}
 {{- define "deepseekjob.receivers" -}}
 {{- $told := list -}}
 {{- $names := dict -}}

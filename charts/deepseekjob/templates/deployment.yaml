@@ -12,7 +12,7 @@ metadata:
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 spec:
-  # One operator per cluster: a Lease in kube-system refuses a second one, so replicas would only wait.
+  # Only the leader, elected through a Lease in kube-system, is active. More replicas would be idle.
   replicas: 1
   strategy:
     type: Recreate
@@ -23,7 +23,7 @@ spec:
     metadata:
       labels:
         {{- include "deepseekjob.labels" . | nindent 8 }}
-        {{- /* A sidecar would want a mesh's certificates of agents, which have none. */}}
+        {{- /* A service mesh sidecar would require client certificates, which agents do not have. */}}
         {{- merge (dict) (.Values.podLabels | default dict) (dict "sidecar.istio.io/inject" "false") | toYaml | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations:
@@ -40,7 +40,7 @@ spec:
       {{- end }}
       securityContext:
         runAsNonRoot: true
-        {{- /* OpenShift gives each namespace users of its own, and refuses others. */}}
+        {{- /* OpenShift assigns a UID range to each namespace and rejects other UIDs. */}}
         {{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
         runAsUser: 65532
         runAsGroup: 65532
@@ -108,7 +108,7 @@ spec:
             {{- end }}
             - name: metrics
               containerPort: {{ .Values.metrics.port }}
-          # Notices dead watches too: a restart changes nothing for running jobs.
+          # The probe also detects stale watches. Restarting the operator does not affect running jobs.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -139,13 +139,13 @@ spec:
               readOnly: true
             {{- end }}
       volumes:
-        # The hub's key passes through a file: Python's TLS takes no other form.
+        # Python's ssl module can load the agent server's private key only from a file.
         - name: tmp
           emptyDir:
             medium: Memory
             sizeLimit: 16Mi
         {{- range (.Values.alerts).receivers }}
-        # Optional: a missing robot must not keep the operator from starting.
+        # The Secret is optional, so that the operator can start without it.
         - name: alerts-{{ .name }}
           secret:
             secretName: {{ .secretName | quote }}
@@ -161,7 +161,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       tolerations:
-        # A lost node costs the jobs their watch for as long as its pods are waited for: as briefly as the rank pods.
+        # Reschedule quickly after a node failure, because jobs are not monitored while the operator is down.
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
         {{- with .Values.tolerations }}

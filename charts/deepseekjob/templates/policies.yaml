@@ -1,6 +1,6 @@
 {{- /*
-Rules over labels and annotations, which the CRD's own rules cannot see. The policy leaves jobs alone that are being
-deleted: a finalizer must be removable from a job that was made before the policy was.
+Validates labels and annotations, which CRD rules cannot read. Jobs that are being deleted are exempt, so that finalizers
+can be removed from jobs that were created before the policy.
 */ -}}
 {{- if .Values.policies.install }}
 apiVersion: admissionregistration.k8s.io/v1

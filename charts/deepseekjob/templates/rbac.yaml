@@ -1,4 +1,4 @@
-{{- /* What the operator calls, and nothing else: tests/contract/test_rbac.py compares it with ciuic_operator.kube.client. */ -}}
+{{- /* The operator's minimal permissions. tests/contract/test_rbac.py compares them with its API calls. */ -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -31,7 +31,7 @@ rules:
     resourceNames: [deepseekjob-checkpoint-label]
     verbs: [get, patch]
   {{- end }}
-  # Its UID tells this cluster from others that use the same checkpoint store.
+  # The UID of this namespace identifies the cluster when several clusters share a checkpoint store.
   - apiGroups: [""]
     resources: [namespaces]
     resourceNames: [kube-system]
@@ -52,7 +52,7 @@ subjects:
     name: {{ include "deepseekjob.fullname" . }}
     namespace: {{ .Release.Namespace | quote }}
 ---
-# The Lease that lets one operator act in the cluster. RBAC cannot bind `create` to a name.
+# Access to the leader election Lease. RBAC cannot restrict `create` to a resource name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -85,7 +85,7 @@ subjects:
     name: {{ include "deepseekjob.fullname" . }}
     namespace: {{ .Release.Namespace | quote }}
 ---
-# The hub's certificate authority. The operator makes it once and it stays when the release goes.
+# Access to the agent server's CA Secret. The operator creates it once, and it is kept on uninstall.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

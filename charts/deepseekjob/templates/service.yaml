@@ -1,4 +1,4 @@
-# The agents' way to the operator. They reconnect by themselves, so a restart of the operator needs no draining.
+# Agents connect to the operator through this Service. They reconnect automatically after an operator restart.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,6 +1,6 @@
 {{- if .Values.rbac.aggregate }}
-# For people, not for the operator: whoever may edit a namespace may run jobs in it. A job can do what its author can do
-# with pods there, and no more, since `edit` holds pods as well. They stay with the jobs when the release goes.
+# These roles let users who can edit a namespace run jobs in it. This grants no extra privileges, because `edit` already
+# allows creating pods. Like the jobs, the roles are kept on uninstall.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,7 +1,6 @@
-"""The CustomResourceDefinition, generated from the models. Run as `python -m ciuic_api.codegen.crd` by `make gen`.
+"""Generates the CustomResourceDefinition from the pydantic models.
 
-pydantic's JSON schema is turned into the structural form that Kubernetes asks for: references inlined, `anyOf` with
-null dropped, titles removed, descriptions kept.
+Kubernetes requires a structural schema, so references are inlined, and titles and nullable `anyOf` wrappers are removed.
 """
 
 import json
@@ -20,7 +19,8 @@ INT_OR_STRING = "x-kubernetes-int-or-string"
 KEPT = ("type", "description", "default", "enum", "pattern", "required", "format")
 BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
 NUMERIC_BOUNDS = ("minimum", "maximum")
-"""These are left out of the CRD, where a CEL rule enforces the same range with a more helpful message."""
+"""The numeric range keywords that are omitted from the CRD, where a CEL rule enforces the range with a more helpful
+message."""
 EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING)
 
 COLUMNS = (
@@ -37,7 +37,7 @@ COLUMNS = (
 
 
 def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
-    """One schema node as Kubernetes wants it. `definitions` are the schema's $defs."""
+    """Convert a JSON schema node to a Kubernetes structural schema. `definitions` holds the schema's $defs."""
     if "$ref" in node:
         target = definitions[node["$ref"].rsplit("/", 1)[1]]
         node = {**target, **{key: value for key, value in node.items() if key != "$ref"}}
@@ -49,13 +49,14 @@ def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, A
         node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "allOf"}}
     result: dict[str, Any] = {key: node[key] for key in (*KEPT, *BOUNDS, *NUMERIC_BOUNDS, *EXTENSIONS) if key in node}
     if isinstance(default := result.get("default"), dict):
-        # The server fills {} from the defaults of its fields, but checks the default against the object's rules before.
+        # The API server fills an empty object with field defaults, but it validates the default against the CEL rules
+        # first.
         ruled = "x-kubernetes-validations" in result
         result["default"] = {k: v for k, v in default.items() if v is not None} if ruled else {}
     if result.get("default", 0) is None:
         del result["default"]
     if isinstance(result.get("additionalProperties"), bool):
-        del result["additionalProperties"]  # what is not listed is unknown, or preserved as the extension says
+        del result["additionalProperties"]  # x-kubernetes-preserve-unknown-fields controls unlisted fields.
     if "description" in result:
         result["description"] = " ".join(result["description"].split())
     if "properties" in node:

@@ -1,4 +1,4 @@
-"""`docs/api.md` and `docs/reasons.md`, generated from the models by `make gen`. Pure: returns text, writes nothing."""
+"""Renders `docs/api.md` and `docs/reasons.md` from the API models."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -37,10 +37,11 @@ def api_markdown() -> str:
     parts = [
         GENERATED,
         f"# {KIND} ({API_VERSION})\n",
-        "One table per object of the spec. `Changes` says when a field may be edited on a job that exists: `any time`,"
-        " `suspended` (set `runPolicy.suspend: true` and wait for `Suspended`; the job goes on as a new attempt) or"
-        " `never` (delete the job and apply it again; it resumes from its checkpoints, also with other `nodes` or"
-        " `ranksPerNode`. With another model, data, sequence length or seed it needs another `checkpoint.run`).\n",
+        "Each object in the spec has its own table. The `Mutable` column shows when you can edit a field of an existing job:\n\n"
+        "- `any time`: you can edit the field while the job runs.\n"
+        "- `suspended`: set `runPolicy.suspend: true` and wait for the state `Suspended` first.\n"
+        "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
+        " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`.\n",
         "## metadata\n",
         _metadata(),
     ]
@@ -48,16 +49,16 @@ def api_markdown() -> str:
         parts.append(f"## {path}\n")
         if path != "spec" and node.get("description"):
             parts.append(node["description"] + "\n")
-        parts.append(_table(("Field", "Type", "Default", "Bounds", "Changes", "Meaning"), _rows(path, node)))
-        refusals = [rule["message"] for rule in node.get("x-kubernetes-validations", ())]
-        if refusals:
-            parts.append("Refused otherwise:\n\n" + "".join(f"- {_sentence(message)}\n" for message in refusals))
+        parts.append(_table(("Field", "Type", "Default", "Limits", "Mutable", "Description"), _rows(path, node)))
+        messages = [rule["message"] for rule in node.get("x-kubernetes-validations", ())]
+        if messages:
+            parts.append("Validation errors:\n\n" + "".join(f"- {_sentence(message)}\n" for message in messages))
     template = spec["properties"]["podTemplate"]
     parts.append("## spec.podTemplate\n")
     parts.append(template["description"] + "\n")
     parts.append("".join(f"- {_sentence(rule['message'])}\n" for rule in template["x-kubernetes-validations"]))
     parts.append("## status\n")
-    parts.append("Written by the operator alone. Nothing in it is for people to edit.\n")
+    parts.append("Only the operator writes the status. Do not edit it.\n")
     rows = [
         (
             row.field.replace("`", f"`{path.removeprefix('status').lstrip('.')}.", 1).replace("`.", "`"),
@@ -72,24 +73,24 @@ def api_markdown() -> str:
 
 
 def reasons_markdown() -> str:
-    """The same words stand in `status.reason`, conditions, events, metrics and logs."""
+    """Render the Markdown reference of all status reasons and condition types."""
     rows = [(f"`{reason.value}`", reason.meaning, _next(reason)) for reason in Reason]
     return "\n".join(
         (
             GENERATED,
             "# Reasons\n",
-            "Every decision of the operator carries one of these words: in `status.reason`, conditions, events, metrics"
-            " and logs. The message beside it names the pod, rank or field.\n",
-            _table(("Reason", "Meaning, and what to do", "Next"), rows),
+            "Every decision of the operator has one of these reasons. It appears in `status.reason`, conditions, events, metrics"
+            " and logs. The accompanying message names the affected pod, rank or field.\n",
+            _table(("Reason", "Description", "Next step"), rows),
             "\n## Conditions\n",
-            "`status.conditions` as Kubernetes has them. Reason and message are those of the last change.\n",
-            _table(("Condition", "True when; or its reasons"), [(f"`{kind}`", kind.meaning) for kind in ConditionKind]),
+            "`status.conditions` follows the Kubernetes conventions for conditions.\n",
+            _table(("Condition", "Description"), [(f"`{kind}`", kind.meaning) for kind in ConditionKind]),
         )
     )
 
 
 def _next(reason: Reason) -> str:
-    """Empty where there is nothing to do but to wait."""
+    """Format the suggested user action for a status reason. Return an empty string if no action is needed."""
     step = find_remediation(reason, "default", "NAME", "NODE")
     if step is None:
         return ""
@@ -103,13 +104,13 @@ def _metadata() -> str:
             (
                 f"`{LABEL_WATCHDOG}`",
                 "label",
-                '`"true"` turns restarts on, as a `spec.watchdog` block does. `"false"` turns them off and is refused'
-                " beside the block. Neither: off, and the operator says so when something fails.",
+                '`"true"` enables automatic restarts, as `spec.watchdog` does. `"false"` disables them and cannot be combined'
+                " with `spec.watchdog`. If neither is set, restarts are disabled.",
             ),
             (
                 f"`{ANNOTATION_CHECKPOINT_PATH}`",
                 "annotation",
-                "Another place for `spec.checkpoint.path`. When both are given they must be equal.",
+                "An alternative to `spec.checkpoint.path`. If both are set, they must be equal.",
             ),
             (
                 f"`{ANNOTATION_CHECKPOINT_PATH}`",
@@ -125,19 +126,19 @@ def _metadata() -> str:
             (
                 f"`{ANNOTATION_RESTART}`",
                 "annotation",
-                "A new value, a moment for example, restarts the ranks once, in the same pods: `kubectl deepseek restart`.",
+                "Changing the value, usually a timestamp, restarts the ranks in the same pods. See `kubectl deepseek restart`.",
             ),
             (
                 f"`{ANNOTATION_AVOID}`",
                 "annotation",
-                "Nodes, with commas between them, that new pods keep off: `kubectl deepseek avoid-node`.",
+                "A comma-separated list of nodes on which new pods must not run. See `kubectl deepseek avoid-node`.",
             ),
         ),
     )
 
 
 def _objects(path: str, node: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each object of the schema with its dotted path, parents first. The pod template is told apart."""
+    """Yield each object in a schema with its dotted path, parents first. The pod template is documented separately."""
     yield path, node
     for name, child in node["properties"].items():
         if "properties" in child and name != "podTemplate":
@@ -188,7 +189,8 @@ def _default(node: dict[str, Any]) -> str:
 
 
 def _bounds(node: dict[str, Any]) -> tuple[str, list[str]]:
-    """The bounds of a field, and the messages of its other rules: those of an object stand below its own table."""
+    """Return a field's formatted limits and its other validation messages. An object's messages are listed under its own
+    table."""
     bounds, more = [], []
     if "minimum" in node and INT_OR_STRING not in node:
         bounds.append(f"{node['minimum']} to {node['maximum']}")

@@ -1,4 +1,4 @@
-"""`spec.alerts`: who is told of what. Receivers themselves are defined in the chart, never by a job."""
+"""Models for `spec.alerts`, which routes a job's alerts to receivers defined in the Helm chart."""
 
 import enum
 from typing import Annotated
@@ -12,42 +12,42 @@ RECEIVER_NAME_MAX = 40
 
 class AlertKind(enum.StrEnum):
     RESTARTING = "Restarting"
-    """Something failed and the job restarts."""
+    """The job is restarting after a failure."""
     RECOVERED = "Recovered"
-    """All ranks train again after a restart."""
+    """All ranks are training again after a restart."""
     NO_CHECKPOINT_YET = "NoCheckpointYet"
-    """A failure came before the first checkpoint: the job starts at step 0 again."""
+    """The job failed before its first checkpoint and restarts from step 0."""
     WAITING = "Waiting"
-    """The job has waited for a minute for something that somebody has to change."""
+    """The job has been blocked for a minute by a problem that needs manual action."""
     CHECKPOINT_STALE = "CheckpointStale"
-    """Uploads of checkpoints fail, or succeed again."""
+    """Checkpoint uploads are failing, or have recovered."""
     STALLED = "Stalled"
-    """Steps have stopped moving, or move again."""
+    """Training has stopped making progress, or has resumed."""
     LOG_RULE_TRIGGERED = "LogRuleTriggered"
-    """A rank has printed, or has not printed, what a log rule wants told."""
+    """A log rule was triggered by a matching or missing line in the ranks' output."""
     GPU_FAULT = "GpuFault"
-    """The driver of a GPU says that it is broken or must be reset, or does not answer."""
+    """The GPU driver reports that a GPU is faulty or needs a reset, or the driver is unresponsive."""
     SLOW_RANK = "SlowRank"
-    """One rank works slower than its peers, and all wait for it; or does so no more."""
+    """A straggler rank is slowing down the job, or has recovered."""
     RESOURCE_PRESSURE = "ResourcePressure"
-    """A pod is about to run out of memory or disk, or has enough again."""
+    """A pod is about to run out of memory or disk space, or has recovered."""
     PRECISION_UNAVAILABLE = "PrecisionUnavailable"
-    """The devices can not do the precision that was asked for, and the job trains in another."""
+    """The devices do not support the requested precision, so the job trains in a different one."""
     SPARE_NOT_READY = "SpareNotReady"
-    """There are fewer spare pods than asked for, and somebody has to act; or all are ready again."""
+    """Fewer spare pods are ready than requested and manual action is needed, or all spares are ready again."""
     AGENT_UNREACHABLE = "AgentUnreachable"
-    """Ranks run where the operator hears nothing, and nobody would see a hang; or it hears all again."""
+    """The operator has lost contact with a running pod's agent and cannot detect hangs, or contact is restored."""
     OPERATOR_MISMATCH = "OperatorMismatch"
-    """Ranks run for another installation of the operator, and this one does not see them fail; or they do no more."""
+    """The job's pods report to another operator installation, so this one cannot detect failures, or this is resolved."""
     NETWORK_PARTITION = "NetworkPartition"
-    """Two pods have not reached each other for a minute, though the operator hears both; or they do again."""
+    """Two pods can reach the operator but have been unable to reach each other for a minute, or they have reconnected."""
     FAILED = "Failed"
-    """The job has failed for good."""
+    """The job has failed permanently."""
     COMPLETE = "Complete"
 
 
 class AlertRoute(Schema):
-    """One receiver, and what it is told of."""
+    """Selects the alerts that are sent to one receiver."""
 
     receiver: Annotated[
         str,
@@ -64,8 +64,9 @@ class AlertRoute(Schema):
     ]
     """Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted to other
     namespaces, it gets no alerts and the job has the condition `UnknownReceiver`."""
+    # This field is not named `on`, because kubectl parses that key as the boolean true (YAML 1.1).
     when: Annotated[tuple[AlertKind, ...] | None, Field(min_length=1, max_length=len(AlertKind))] = None
-    """What it is told of; absent: everything. (Not `on`, which YAML 1.1, and so kubectl, reads as `true`.)"""
+    """The kinds of alerts to send to this receiver. Defaults to all kinds."""
 
     def wants(self, kind: AlertKind) -> bool:
         return self.when is None or kind in self.when

@@ -1,4 +1,4 @@
-"""`spec.checkpoint`: where a run's checkpoints lie, how often they are made, which are kept. Part of `job`."""
+"""Models for `spec.checkpoint`, which configures checkpoint storage, frequency and retention."""
 
 import enum
 from typing import Annotated
@@ -16,7 +16,7 @@ class Resume(enum.StrEnum):
 
 
 class S3(Schema):
-    """How to reach the store; what is absent is left to the AWS defaults."""
+    """Connection settings for the S3 store. Unset fields use the AWS defaults."""
 
     endpoint: Annotated[
         str | None,
@@ -30,39 +30,41 @@ class S3(Schema):
             ),
         ),
     ] = None
-    """URL of an S3-compatible store; absent: AWS."""
+    """The URL of an S3-compatible store. Defaults to AWS S3."""
     region: Annotated[str | None, Field(max_length=64)] = None
-    """AWS region; absent: what the store answers to by default."""
+    """The region of the bucket. Defaults to the store's default region."""
     path_style: bool | None = None
-    """`true`: the bucket stands in the path, as stores of one's own want it, MinIO or Ceph. `false`: before the host's name, as
-    clouds want it. Absent: as AWS has it, and in the path where an endpoint is given."""
+    """Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style URLs (most clouds).
+    Defaults to path style if `endpoint` is set, and to the AWS default otherwise."""
 
 
 class MemoryTier(Schema):
-    """Checkpoints kept in the pods' memory, from which a job resumes when its pods survive."""
+    """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same pods."""
 
     every_steps: Annotated[int, bounded("checkpoint.memory.everySteps", 1, 10**9, "10 is common")] = 10
-    """Optimizer steps from one copy in memory to the next."""
+    """The number of optimizer steps between in-memory snapshots."""
     peers: Annotated[int, bounded("checkpoint.memory.peers", 0, 1, "1 keeps a copy in the next pod's memory")] = 0
-    """1: the next pod keeps a copy of the newest shards, and a pod that is lost costs no more steps than a rank that is."""
+    """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
+    crash."""
     size_limit: Quantity | None = None
-    """Size of the memory-backed volume of one pod; absent: three shards of every rank, computed from the model, and two more
-    with `peers`. Needed with `command`."""
+    """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
+    with `peers`. Required with `command`."""
 
 
 class Keep(Schema):
-    """Which checkpoints stay in S3."""
+    """The retention policy for checkpoints in S3."""
 
     last: Annotated[int, bounded("checkpoint.keep.last", 2, 1000, "the newest two are always kept")] = 3
-    """Newest checkpoints kept in S3; older ones are deleted, but for the one with the lowest held-out loss among those that
-    were made right after an evaluation. In a bucket with versions only a lifecycle rule for old ones frees their room."""
+    """The number of most recent checkpoints to keep in S3. Of the checkpoints saved right after an evaluation, the one
+    with the lowest evaluation loss is also kept. A versioned bucket needs a lifecycle rule to free the space of deleted
+    checkpoints."""
     every_steps: Annotated[int, bounded("checkpoint.keep.everySteps", 0, 10**9, "0 keeps the newest only")] = 0
-    """Of every so many steps one checkpoint stays for good: the first at or after each multiple. 0: none does."""
+    """Permanently keeps the first checkpoint at or after each multiple of this number of steps. 0 disables this."""
 
 
 class Checkpoint(Schema):
-    """Where checkpoints go, how often, and what is kept. Needed with `training`; with `command` they are those that the script
-    makes by `ciuic_trainer.checkpoint`."""
+    """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
+    checkpoints that the script saves with `ciuic_trainer.checkpoint`."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -88,8 +90,8 @@ class Checkpoint(Schema):
             ),
         ),
     ] = None
-    """`s3://bucket/prefix`, in a store that knows conditional writes (`If-None-Match`, `If-Match`); a job on another says so at
-    its start. May be given by the annotation ciuic.io/checkpoint-path instead."""
+    """The checkpoint location, as `s3://bucket/prefix`. The store must support conditional writes (`If-None-Match` and
+    `If-Match`), which is checked when the job starts. You can also set it with the annotation ciuic.io/checkpoint-path."""
     run: Annotated[
         str | None,
         Field(
@@ -104,13 +106,15 @@ class Checkpoint(Schema):
             ),
         ),
     ] = None
-    """What the checkpoints belong to; outlives the job object. Absent: `<namespace>/<name>`."""
+    """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
+    Defaults to `<namespace>/<name>`."""
     resume: Resume = Resume.AUTO
-    """Never: refused when the run already has checkpoints."""
+    """`Auto` resumes from the run's latest checkpoint. `Never` rejects the job if the run already has checkpoints."""
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
-    """Secret of this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN, if any). When it changes,
-    running pods take the new keys within two minutes. The keys are removed from the ranks' environment, but any code in the
-    trainer container can read them from the mounted Secret. Grant them only the access that this job needs."""
+    """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+    AWS_SESSION_TOKEN. Running pods pick up rotated keys within 2 minutes. The keys are removed from the ranks'
+    environment, but any code in the trainer container can read them from the mounted Secret. Grant them only the access
+    that this job needs."""
     s3: S3 = S3()
     every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
     """The number of optimizer steps between checkpoints in S3."""

@@ -1,4 +1,4 @@
-"""`DeepSeekJob.spec`: the single source of the CRD, its documentation, the chart's copy and the operator's validation."""
+"""The model of `DeepSeekJob.spec`, from which the CRD and the API reference are generated."""
 
 import enum
 from typing import Annotated, Any
@@ -25,7 +25,8 @@ class Accelerator(enum.StrEnum):
 
 
 class CustomAccelerator(Schema):
-    """Devices of a vendor that has no name here. PyTorch must know them, by itself or by the plugin, and DeepSpeed too."""
+    """Describes an accelerator that is not built in. Both DeepSpeed and PyTorch (natively or through a plugin) must
+    support it."""
 
     resource: Annotated[
         str | None,
@@ -40,15 +41,16 @@ class CustomAccelerator(Schema):
             ),
         ),
     ] = None
-    """Asked for once per rank. Absent: nothing is asked for."""
+    """The Kubernetes extended resource to request once per rank. By default, no resource is requested."""
     device: Annotated[str, Field(min_length=1, max_length=32)]
-    """Device module of torch, and DeepSpeed's DS_ACCELERATOR: xpu, hpu ..."""
+    """The torch device type, such as xpu or hpu. It is also used as DeepSpeed's DS_ACCELERATOR."""
     backend: Annotated[str, Field(min_length=1, max_length=32)]
-    """Of torch.distributed: xccl, hccl ..."""
+    """The torch.distributed backend, such as xccl or hccl."""
     environment_prefix: Annotated[str | None, Field(min_length=1, max_length=32)] = None
-    """Of the collective library's variables: `network.interface` is then said as PREFIX_SOCKET_IFNAME too."""
+    """The prefix of the collective library's environment variables. `network.interface` is exported as
+    `<prefix>_SOCKET_IFNAME`."""
     plugin: Annotated[str | None, Field(min_length=1, max_length=128)] = None
-    """Python module of the image that is imported before torch is asked for the device."""
+    """A Python module in the image that is imported to register the device with torch."""
 
     def vendor(self) -> Vendor:
         own = ((f"{self.environment_prefix}_SOCKET_IFNAME", ""),) if self.environment_prefix else ()
@@ -73,24 +75,24 @@ class CleanPodPolicy(enum.StrEnum):
 
 
 class RunPolicy(Schema):
-    """When the job pauses, gives up, and is cleaned away."""
+    """Controls suspension, deadlines and cleanup of the job."""
 
     suspend: bool = False
-    """Stop gracefully with a last checkpoint, and remove the pods, until it is false again."""
+    """If true, the job saves a final checkpoint and its pods are deleted. Set it to false to resume."""
     startup_deadline_seconds: Annotated[
         int | None, bounded("runPolicy.startupDeadlineSeconds", 1, 10**8, "3600 gives a queue an hour")
     ] = None
-    """How long the first pods may take to be ready before the job fails. Absent: for ever."""
+    """The job fails if its first pods are not ready within this many seconds. By default, there is no limit."""
     active_deadline_seconds: Annotated[
         int | None, bounded("runPolicy.activeDeadlineSeconds", 1, 10**8, "86400 is a day")
     ] = None
-    """How long the job may take from its start. Absent: for ever."""
+    """The job fails if it has not finished this many seconds after it started. By default, there is no limit."""
     ttl_seconds_after_finished: Annotated[
         int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps it a day")
     ] = None
-    """When a finished job deletes itself. Absent: never."""
+    """The job is deleted this many seconds after it finishes. By default, it is kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
-    """Pods deleted when the job has ended: those still running, all, or none."""
+    """Selects the pods to delete when the job finishes: those that are still running, all, or none."""
 
 
 class JobSpec(Schema):
@@ -109,14 +111,14 @@ class JobSpec(Schema):
                 " ['torch.distributed.run', 'torch.distributed.launch', 'accelerate.commands.launch'] ||"
                 " word.matches('(^|[\\\\n;&|(]) *(exec +)?([^ \\\\n#]*/)?(python3? +-m +)?"
                 "(torchrun|deepspeed|accelerate +launch|torch[.]distributed[.](run|launch)) ')))",
-                "command starts ranks itself, and as it is run once for each rank, each would train a model alone; write the"
-                " script without its launcher, as [python, train.py]",
+                "command must not use a launcher such as torchrun: it already runs once per rank, so each rank would train a"
+                " separate model; run the script directly, for example [python, train.py]",
             ),
             cel(
                 "!has(self.command) || !has(self.checkpoint)"
                 " || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)",
-                "checkpoint.memory.sizeLimit is needed with command, whose state nobody can estimate; write three times"
-                " what the ranks of a pod keep, for example 24Gi",
+                "checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is unknown;"
+                " set it to 3 times the checkpoint size per pod, for example 24Gi",
             ),
             cel(
                 "!has(self.training) || !has(self.training.rankWeights)"
@@ -132,8 +134,8 @@ class JobSpec(Schema):
                 "!has(self.training) || has(self.cache) || !(has(self.training.data.sources)"
                 " ? self.training.data.sources.exists(s, s.path.startsWith('s3://'))"
                 " : self.training.data.path.startsWith('s3://'))",
-                "cache is needed for training.data in S3: its shards are kept on a disk of the node; add cache: {}"
-                " for one that lives as long as the pod",
+                "cache is required for training.data in S3, because shards are downloaded to a local disk; add cache: {}"
+                " to use an emptyDir volume",
             ),
             cel(
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
@@ -143,12 +145,12 @@ class JobSpec(Schema):
     )
 
     nodes: Annotated[int, bounded("nodes", 1, 4096, "it is the number of rank pods")]
-    """Rank pods, each on whatever node it fits."""
+    """The number of training pods. Several pods can be scheduled on the same Kubernetes node."""
     ranks_per_node: Annotated[int, bounded("ranksPerNode", 1, 64, "it is the number of accelerators of a pod")] = 1
-    """Training processes in each pod, one per accelerator."""
+    """The number of training processes in each pod, one per accelerator."""
     accelerator: Accelerator = Accelerator.NVIDIA
-    """Vendor of the devices: resource name, collective backend and environment follow from it. `custom`: from
-    customAccelerator."""
+    """The accelerator vendor, which determines the resource name, collective backend and environment variables. With
+    `custom`, they come from customAccelerator."""
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The image of the rank pods. It contains the agent and the built-in trainer. Defaults to the chart value `trainerImage`."""
@@ -156,7 +158,8 @@ class JobSpec(Schema):
     command: Annotated[
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
     ] = None
-    """A script that can start under torchrun: it finds RANK, WORLD_SIZE, MASTER_ADDR and their like."""
+    """A custom training command that runs once per rank. It receives the same environment variables as under torchrun,
+    such as RANK, WORLD_SIZE and MASTER_ADDR."""
     prefork: Prefork = Prefork.AUTO
     """`Auto` forks ranks from a process that has already imported torch and similar packages, which makes restarts faster.
     For a `command`, only imports at the top of a Python script, before any user code, are preloaded. `Never` starts each
@@ -168,7 +171,7 @@ class JobSpec(Schema):
     cache: Cache | None = None
     run_policy: RunPolicy = RunPolicy()
     alerts: Annotated[tuple[AlertRoute, ...] | None, Field(max_length=8)] = None
-    """Who is told in the chat when something happens to the job."""
+    """The receivers that get alerts about this job."""
     pod_template: Annotated[dict[str, Any] | None, Field(json_schema_extra=POD_TEMPLATE_SCHEMA)] = None
 
     @property
@@ -181,7 +184,7 @@ class JobSpec(Schema):
 
     @property
     def accelerator_text(self) -> str:
-        """For `accelerators.row_of`."""
+        """The accelerator as it is passed to agents and ranks: a built-in vendor name, or JSON for a custom accelerator."""
         return text_of(self.vendor) if self.custom_accelerator else str(self.accelerator)
 
 

@@ -1,4 +1,4 @@
-"""A job's file as kubectl reads it. Used by the command line and by ciuic-import."""
+"""Parses YAML manifests in the same way as kubectl."""
 
 import re
 from typing import Any
@@ -10,8 +10,11 @@ _TIME = re.compile(r"[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?$")
 
 
 class _Yaml(yaml.SafeLoader):
-    """4e-4 is a number, and 1e5 a whole one: to YAML 1.1 both are text. 2026-12-17 and 12:30 are text, and to it they are not.
-    A key that is there twice is refused, as by the server: the first one's value would be lost without a word."""
+    """A YAML loader that follows kubectl where it differs from PyYAML.
+
+    It reads 4e-4 as a float, 1e5 as an integer, and 2026-12-17 and 12:30 as strings. It rejects duplicate keys, because
+    the first value would be silently lost.
+    """
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         node = super().compose_mapping_node(anchor)
@@ -32,15 +35,15 @@ class _Yaml(yaml.SafeLoader):
 
 
 _Yaml.yaml_implicit_resolvers = {
-    first: [(f"{_TAG}str", _TIME), *((tag, rule) for tag, rule in found if tag != f"{_TAG}timestamp")]
-    for first, found in _Yaml.yaml_implicit_resolvers.items()
+    first: [(f"{_TAG}str", _TIME), *((tag, rule) for tag, rule in resolvers if tag != f"{_TAG}timestamp")]
+    for first, resolvers in _Yaml.yaml_implicit_resolvers.items()
 }
 _Yaml.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?(\.\d+|\d+(\.\d*)?)[eE][-+]?\d+$"), list("-+.0123456789"))
 _Yaml.add_constructor(f"{_TAG}float", _Yaml.number)
 
 
 def documents(text: str) -> list[Any]:
-    """Raises ValueError, which says where `text` is no YAML."""
+    """Parse all non-empty YAML documents in a string. Raises ValueError with the line number if the YAML is invalid."""
     try:
         return [document for document in yaml.load_all(text, _Yaml) if document is not None]
     except yaml.YAMLError as error:

@@ -1,6 +1,6 @@
-"""`spec.watchdog.logRules`: what the lines of the ranks say about the job. Part of `watching`.
+"""Models for `spec.watchdog.logRules`, which detect failures from the ranks' log output.
 
-For a script that reports no progress they are, with its exit code, all that the watchdog has.
+For a custom script that does not report progress, logs and exit codes are the only failure signals.
 """
 
 import enum
@@ -26,7 +26,7 @@ def _seconds(name: str) -> Any:
 
 
 def _expression(name: str) -> Any:
-    """The server compiles what it matches with: an expression that is none is refused where the job is applied."""
+    """Declare a regular expression field. Its CEL rule compiles the value, so invalid patterns are rejected on apply."""
     message = (
         f"watchdog.logRules[].{name} must be a regular expression, as RE2 has them; write for example ^step [0-9]+"
     )
@@ -35,32 +35,32 @@ def _expression(name: str) -> Any:
 
 
 class LogRule(Schema):
-    """One expression. Alone it means that a line that matches is a fault; with expectWithinSeconds or recurEverySeconds, that
-    its absence is one."""
+    """A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds, it triggers
+    when no matching line appears in time."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
                 "!has(self.stopPattern) || has(self.expectWithinSeconds) || has(self.recurEverySeconds)",
-                "watchdog.logRules[].stopPattern ends what expectWithinSeconds or recurEverySeconds wait for; give one of"
-                " them, or remove it",
+                "watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds; set one of them, or"
+                " remove stopPattern",
             )
         )
     )
 
     name: Annotated[str, Field(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
-    """What the rule is called in reasons and alerts."""
+    """The name that identifies the log rule in status messages and alerts."""
     pattern: Annotated[str, _expression("pattern")]
     """A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has no lookaround or backreferences."""
     action: LogAction = LogAction.RESTART
-    """`Restart`: the ranks are restarted, as after a failure. `Fail`: the job fails, where a restart would only repeat it.
-    `Notify`: it is said in a condition and an event."""
+    """The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails the job; use it for errors
+    that a restart cannot fix. `Notify` only sets a condition and records an event."""
     expect_within_seconds: Annotated[int | None, _seconds("expectWithinSeconds")] = None
-    """So long after the ranks were started some rank must have printed such a line."""
+    """At least one rank must print a matching line within this many seconds after the ranks start."""
     recur_every_seconds: Annotated[int | None, _seconds("recurEverySeconds")] = None
-    """Once such a line was printed, the next must follow within this time, from whichever rank."""
+    """After each matching line, any rank must print another one within this many seconds."""
     stop_pattern: Annotated[str | None, _expression("stopPattern")] = None
-    """After a line that matches this, no more lines are waited for: the training is over, say, and something else begins."""
+    """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export begins."""
 
     @property
     def mistake(self) -> str | None:
@@ -72,7 +72,7 @@ class LogRule(Schema):
 
     @property
     def waits(self) -> bool:
-        """Whether it is the absence of a line that is a fault."""
+        """Whether the rule triggers on a missing log line instead of a matching one."""
         return self.expect_within_seconds is not None or self.recur_every_seconds is not None
 
 
@@ -92,5 +92,5 @@ SHIPPED = (
         pattern=r"[aA]clrtSynchronizeStream\S* (?:failed|error code)|(?:EI|EL|EZ)\d{4}: .*(?:timeout|times out|failed)",
     ),
 )
-"""Known lines after which a rank does nothing useful any more. They count only when the rank that said so also stands still:
-mostly it ends by itself, and its exit is the better word."""
+"""Built-in rules for fatal CUDA, NCCL and CANN errors. They trigger only if the rank also stalls, because it usually
+exits, and the exit gives a more precise diagnosis."""

@@ -1,4 +1,4 @@
-"""Which fields of a job may change, and when: the rules that compare a job with what it was. Used by `crd` and `docs`."""
+"""CEL transition rules that define which fields of an existing job can change, and when."""
 
 from ciuic_api.schema import cel
 from ciuic_api.training.spec import FIXED_FIELDS, Training
@@ -11,7 +11,8 @@ _HAS_NO_PODS = (
 
 
 def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
-    """A transition rule for one field, written at the root so that removing and adding again is seen as well."""
+    """Build a CEL rule that forbids changing a field. It is evaluated at the root, so it also catches adding or removing
+    the field."""
     owner = dotted.rpartition(".")[0]
     present = {}
     for side in ("self", "oldSelf"):
@@ -24,8 +25,8 @@ def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
     if while_suspended:
         rule = f"({rule}) || ({_HAS_NO_PODS})"
         message = (
-            f"{dotted} may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or, when the job is"
-            " over, delete it and apply it again (it resumes from its checkpoints)"
+            f"{dotted} may change only while the job is suspended; set runPolicy.suspend: true and wait for the state Suspended,"
+            " or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)"
         )
     else:
         message = f"{dotted} can not be changed; delete the job and apply it again {_afterwards(dotted)}"
@@ -33,7 +34,7 @@ def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
 
 
 def _same_data() -> dict[str, str]:
-    """The paths stay; weights of sources may change."""
+    """Build a CEL rule that forbids changing the data paths, but allows changing the weights of data sources."""
     paths = [
         f"(!has({side}.spec.training) ? [] : has({side}.spec.training.data.sources)"
         f" ? {side}.spec.training.data.sources.map(s, s.path) : [{side}.spec.training.data.path])"
@@ -55,14 +56,14 @@ def _afterwards(dotted: str) -> str:
 
 DATA = "training.data.path"
 NOT_RESUMED = tuple(f"training.{name}" for name in FIXED_FIELDS)
-"""Checkpoints of a training with another value do not fit: `ciuic_api.training.compatibility`."""
+"""The fields whose values must match a checkpoint for a job to resume from it."""
 
 FIXED = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
     *(DATA, *(f"training.{name}" for name in FIXED_FIELDS)),
     *(f"checkpoint.{name}" for name in ("path", "run", "resume", "secretName", "s3", "memory")),
 )
-"""Never change in a job's life."""
+"""The fields that cannot change after a job is created."""
 
 WHILE_SUSPENDED = (
     *("image", "podTemplate", "checkpoint.everySteps"),
@@ -72,7 +73,8 @@ WHILE_SUSPENDED = (
         if (name := info.alias or field) not in FIXED_FIELDS
     ),
 )
-"""Change only while the job is suspended. What is in neither list changes at any time."""
+"""The fields that can change only while the job is suspended. Fields that are neither listed here nor immutable can
+change at any time."""
 
 TRANSITIONS = (
     cel(

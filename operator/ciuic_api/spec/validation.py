@@ -13,7 +13,8 @@ from .job import JobSpec
 MAX_SPEC_BYTES = 96 * 1024
 """Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
 MAX_SPEC_VALUES = 8192
-"""This leaves room for 4,096 rank weights. A decoded value can take 25 times as much memory as its JSON text."""
+"""The maximum number of values in a spec, which allows for 4,096 rank weights. A decoded value can take 25 times as much
+memory as its JSON text."""
 MAX_SPEC_DEPTH = 32
 MAX_TOTAL_POD_BYTES = 128 * 1024**2
 """The limit for the size of a spec times its number of nodes."""

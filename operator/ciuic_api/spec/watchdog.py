@@ -1,4 +1,4 @@
-"""`spec.watchdog`: what is restarted, when a standstill is a hang, and how often. Part of `job`."""
+"""Models for `spec.watchdog`, which configures failure detection and automatic restarts."""
 
 import enum
 from typing import Annotated, Any
@@ -14,12 +14,13 @@ MAX_RESTARTS = 1000
 
 
 class Restarts(Schema):
-    """Budget of restarts."""
+    """Limits how often the job is restarted."""
 
     max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "10 is common")] = 10
-    """Restarts after software failures within windowSeconds; one more fails the job. Disruptions are not counted."""
+    """The maximum number of restarts after software failures within windowSeconds. One more fails the job. Disruptions,
+    such as evictions, do not count."""
     window_seconds: Annotated[int, bounded("watchdog.restarts.windowSeconds", 60, 10**8, "3600 is an hour")] = 3600
-    """Length of the sliding window in which restarts are counted."""
+    """The length in seconds of the sliding window in which restarts are counted."""
 
 
 class WatchdogMode(enum.StrEnum):
@@ -28,7 +29,7 @@ class WatchdogMode(enum.StrEnum):
 
 
 class Judgement(enum.StrEnum):
-    """Why ranks may be restarted that have not ended."""
+    """A failure detector that can restart ranks that are still running."""
 
     HANG = "hang"
     LOST_POD = "lost_pod"
@@ -37,16 +38,16 @@ class Judgement(enum.StrEnum):
 
 
 class Modes(Schema):
-    """For one kind of judgement another mode than watchdog.mode."""
+    """Overrides watchdog.mode for individual failure detectors."""
 
     hang: WatchdogMode | None = None
-    """All ranks stand still for longer than their deadlines."""
+    """The watchdog mode for hangs, in which no rank makes progress within its phase timeout."""
     lost_pod: WatchdogMode | None = None
-    """Nobody hears a pod, neither the operator nor its neighbours."""
+    """The watchdog mode for a pod that neither the operator nor its peers can reach."""
     gpu_fault: WatchdogMode | None = None
-    """Ranks stand still beside a GPU that no process can use any more."""
+    """The watchdog mode for ranks that stall while one of their GPUs is unusable."""
     node_termination: WatchdogMode | None = None
-    """A taint says that a pod's node is about to go."""
+    """The watchdog mode for a pod whose node has a taint that announces its termination."""
 
 
 def _timeout(name: str) -> Any:
@@ -54,32 +55,35 @@ def _timeout(name: str) -> Any:
 
 
 class Timeouts(Schema):
-    """Seconds that all ranks may stay in one place before that is a standstill. Absent: learned from the job, as four times
-    what 99 of 100 stays took and at least 30 s, for data and for a `command` 10 minutes; before a rank has made 20 in a phase,
-    10 minutes for init and step and 30 minutes for the rest."""
+    """The time that all ranks can spend in one training phase without progress before the job counts as stalled. By
+    default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10 minutes for the data phase and
+    for a custom `command`). Until a rank has completed a phase 20 times, the default is 10 minutes for init and step, and
+    30 minutes for the other phases."""
 
     init_seconds: Annotated[int | None, _timeout("initSeconds")] = None
-    """Process start, process group, engine."""
+    """The timeout for starting the process and initializing the process group and the training engine."""
     compile_seconds: Annotated[int | None, _timeout("compileSeconds")] = None
-    """The first step of an attempt."""
+    """The timeout for the first step after each start, which can include compilation."""
     restore_seconds: Annotated[int | None, _timeout("restoreSeconds")] = None
-    """Loading a checkpoint from the memory tier, or pretrained weights."""
+    """The timeout for loading a snapshot or pretrained weights."""
     step_seconds: Annotated[int | None, _timeout("stepSeconds")] = None
-    """One micro-step, or the update after the last one."""
+    """The timeout for one micro-step or one optimizer update."""
     eval_seconds: Annotated[int | None, _timeout("evalSeconds")] = None
-    """One evaluation."""
+    """The timeout for one evaluation."""
     checkpoint_seconds: Annotated[int | None, _timeout("checkpointSeconds")] = None
-    """One copy into the memory tier."""
+    """The timeout for saving one in-memory snapshot."""
     data_seconds: Annotated[int | None, _timeout("dataSeconds")] = None
-    """Reading samples, or waiting for them."""
+    """The timeout for reading or waiting for training data."""
 
     def of(self, phase: Phase) -> int | None:
+        """Return the configured timeout of a phase in seconds, or None if it is derived automatically."""
         chosen: int | None = getattr(self, f"{phase}_seconds", None)
         return chosen
 
 
 class Watchdog(Schema):
-    """Its presence, or the label ciuic.io/watchdog: "true", turns restarts on."""
+    """Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog: "true", enables
+    automatic restarts."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -91,16 +95,18 @@ class Watchdog(Schema):
     )
 
     mode: WatchdogMode = WatchdogMode.RESTART
-    """`Restart`: ranks that hang are restarted. `Notify`: that they stand still is said, with their stacks; nothing is done.
-    What has ended is restarted in both."""
+    """`Restart` restarts ranks that hang. `Notify` only reports the hang, with stack traces. Ranks that crash are
+    restarted in both modes."""
     modes: Modes = Modes()
     timeouts: Timeouts = Timeouts()
     log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MOST)] = ()
-    """What lines of the ranks mean. Known fatal lines of CUDA, NCCL and CANN are looked for beside them."""
+    """Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal CUDA, NCCL and CANN
+    errors."""
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded("watchdog.spares", 0, 64, "1 or 2 are common")] = 0
-    """Warm pods beside `nodes`: each has pulled the image, imported what ranks import and passed its checks, and takes the
-    slot of a lost pod at once. Each holds as much of its node as a rank pod does."""
+    """The number of warm standby pods in addition to `nodes`. A spare has pulled the image, imported the training
+    libraries and passed the preflight checks, so it can replace a lost pod immediately. It requests the same resources as
+    a training pod."""
 
     def mode_of(self, judgement: Judgement) -> WatchdogMode:
         chosen: WatchdogMode | None = getattr(self.modes, judgement)

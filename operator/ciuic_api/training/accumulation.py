@@ -1,7 +1,4 @@
-"""`training.accumulation`: how many micro-steps an optimizer step has, and what that does to the learning rate. Pure.
-
-Read by the trainer before every step, by `kubectl deepseek lr`, and by the CRD.
-"""
+"""Models and formulas for `training.accumulation`, which varies gradient accumulation during training."""
 
 import enum
 import math
@@ -25,18 +22,18 @@ class RateScaling(enum.StrEnum):
 
 
 class Stage(Schema):
-    """From some step on, another number of micro-steps."""
+    """One stage of a gradient accumulation schedule."""
 
     from_step: Annotated[
         int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "before it gradientAccumulation holds")
     ]
-    """Completed optimizer steps from which on the stage holds."""
+    """The number of completed optimizer steps after which this stage applies."""
     factor: Annotated[float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles it")]
-    """Micro-steps are gradientAccumulation times this, rounded down, and at least 1."""
+    """The multiplier for gradientAccumulation in this stage. The result is rounded down and is at least 1."""
 
 
 USUAL_BY_STEP = 8
-"""Micro-steps before the first stage, where gradientAccumulation does not say."""
+"""The default for gradientAccumulation when the accumulation mode is ByStep."""
 _STAGES = (Stage(from_step=1000, factor=1.5), Stage(from_step=5000, factor=2.0))
 _USUAL_STAGES = " && ".join(
     f"self.stages.map(stage, stage.{name}) == {[getattr(stage, field) for stage in _STAGES]}"
@@ -47,7 +44,7 @@ Query = Annotated[str, Field(min_length=1, max_length=1024)]
 
 
 class LoadQueries(Schema):
-    """Asked for by rank 0, every few seconds. Each has one number as its answer."""
+    """Prometheus queries for the GPU load, which rank 0 runs every few seconds. Each query must return a single number."""
 
     url: Annotated[
         str,
@@ -62,15 +59,15 @@ class LoadQueries(Schema):
             ),
         ),
     ]
-    """Of a Prometheus server that the pods reach."""
+    """The URL of a Prometheus server that the training pods can reach."""
     utilization: Query
-    """Percent of the time that the job's GPUs compute, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`."""
+    """A query for the job's GPU utilization in percent, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`."""
     free_memory: Query
-    """Percent of the GPU memory that is free where it is least."""
+    """A query for the lowest percentage of free memory among the job's GPUs."""
 
 
 class Accumulation(Schema):
-    """How gradientAccumulation changes as the training goes on."""
+    """Controls how the number of gradient accumulation steps changes during training."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -90,30 +87,31 @@ class Accumulation(Schema):
     )
 
     mode: AccumulationMode = AccumulationMode.FIXED
-    """`Fixed`: gradientAccumulation at every step. `ByStep`: it is the base that the stages multiply. `Dynamic`:
-    it doubles, up to fourfold, when the GPUs computed less than 60 percent of the time in three steps on end and 20 percent of
-    their memory is free; it halves when less than 5 percent is free, but never drops below gradientAccumulation."""
+    """`Fixed` always uses gradientAccumulation micro-steps. `ByStep` multiplies that number according to `stages`.
+    `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of GPU
+    memory is free. It halves the number when less than 5% is free, but never below gradientAccumulation."""
     stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _STAGES
-    """For ByStep."""
+    """The gradient accumulation schedule for the ByStep mode."""
     prometheus: LoadQueries | None = None
-    """For Dynamic."""
+    """The Prometheus queries that measure GPU load for the Dynamic mode. Each must return a single number."""
     rate_scaling: RateScaling = RateScaling.NONE
-    """What is done to the learning rate when a step has f times as many micro-steps as gradientAccumulation says: `Linear`
-    multiplies it by f, `SquareRoot` by its root, which suits AdamW."""
+    """Scales the learning rate when a step has f times as many micro-steps as gradientAccumulation. `Linear` multiplies
+    it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW."""
 
 
 def micro_steps(base: int, accumulation: Accumulation, completed: int, by_load: float = 1.0) -> int:
-    """Of the optimizer step that follows `completed` others. `by_load`: what the load has made of it, for Dynamic."""
+    """Return the number of micro-steps in the optimizer step after `completed` steps. `load_factor` applies only in
+    Dynamic mode."""
     factor = by_load if accumulation.mode is AccumulationMode.DYNAMIC else 1.0
     if accumulation.mode is AccumulationMode.BY_STEP:
         for stage in accumulation.stages:
             if stage.from_step <= completed:
                 factor = stage.factor
-    return max(1, int(base * factor + 1e-9))  # 25 times 1.16 is a little less than 29 to a computer
+    return max(1, int(base * factor + 1e-9))  # The epsilon offsets rounding: 25 * 1.16 is just below 29.
 
 
 def rate_factor(base: int, accumulation: Accumulation, count: int) -> float:
-    """On the learning rate of a step of `count` micro-steps."""
+    """Return the learning rate multiplier for an optimizer step that has `count` micro-steps instead of `base`."""
     match accumulation.rate_scaling:
         case RateScaling.NONE:
             return 1.0

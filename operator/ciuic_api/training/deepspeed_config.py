@@ -1,6 +1,6 @@
-"""`training.deepspeed`: a DeepSpeed configuration as people have it. Each key is mapped, passed through, or refused by name.
+"""Models for `training.deepspeed`, which accepts a standard DeepSpeed configuration.
 
-Read by the trainer and the CRD. Names are DeepSpeed's own. What is not declared here is refused by the API server.
+Each key is mapped to a trainer setting, passed through to DeepSpeed, or rejected. The API server rejects undeclared keys.
 """
 
 import enum
@@ -13,41 +13,40 @@ from ciuic_api.schema import Name, Schema, bounded, cel, out_of_bounds, rules
 
 ZERO = "training.deepspeed.zero_optimization"
 REFUSED = {
-    "train_batch_size": "it follows from micro-batch, accumulation and ranks; remove it",
-    "optimizer": "it is AdamW; remove it and set training.learningRate.peak and training.weightDecay",
+    "train_batch_size": "it is derived from the micro-batch size, gradient accumulation and world size; remove it",
+    "optimizer": "the trainer always uses AdamW; remove it and set training.learningRate.peak and training.weightDecay",
     "scheduler": "remove it and set training.learningRate",
-    "activation_checkpointing": "every layer is recomputed in the backward pass anyway; remove it",
+    "activation_checkpointing": "activation checkpointing is always enabled for every layer; remove it",
     "communication_data_type": "gradients are reduced in fp32; remove it",
     "data_types": "gradients are accumulated in fp32; remove it",
-    "checkpoint": "checkpoints are those of spec.checkpoint; remove it",
-    "elasticity": "a job has the ranks that spec.nodes says; remove it",
+    "checkpoint": "checkpoints are configured in spec.checkpoint; remove it",
+    "elasticity": "the world size is fixed by spec.nodes and spec.ranksPerNode; remove it",
     "amp": "remove it and enable bf16 or fp16",
 }
-"""Keys that DeepSpeed knows and that would do nothing or harm here."""
-_OF_STAGE_3 = "every stage is done by the engine of stage 3, which has no such choice; remove it"
+"""The DeepSpeed keys that the built-in trainer rejects, each with an explanation for the user."""
+_NOT_IN_STAGE_3 = "all stages run on the ZeRO-3 engine, which does not have this option; remove it"
 ZERO_REFUSED = {
-    "stage3_gather_16bit_weights_on_model_save": "checkpoints are those of spec.checkpoint, and ciuic-export makes a model"
-    " of one; remove it",
-    "allgather_partitions": _OF_STAGE_3,
-    "allgather_bucket_size": _OF_STAGE_3,
-    "reduce_scatter": "each rank gets its part of the gradients alone; remove it",
-    "round_robin_gradients": _OF_STAGE_3,
+    "stage3_gather_16bit_weights_on_model_save": "use ciuic-export to convert a checkpoint to model weights; remove this key",
+    "allgather_partitions": _NOT_IN_STAGE_3,
+    "allgather_bucket_size": _NOT_IN_STAGE_3,
+    "reduce_scatter": "each rank always receives only its own gradient partition; remove it",
+    "round_robin_gradients": _NOT_IN_STAGE_3,
 }
-"""The same of `zero_optimization`."""
+"""The `zero_optimization` keys that the built-in trainer rejects, each with an explanation for the user."""
 WHOLE_WEIGHTS_STAY = (
-    f"{ZERO}.offload_param needs stage 3: below it, the device keeps all weights; set it, or remove the offload"
+    f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
 )
 NVME_NEEDS_PATH = (
-    f"{ZERO}: an offload has an nvme_path with device nvme, and only then; add it, /cache for example, or remove it"
+    f"{ZERO}: nvme_path must be set if and only if the offload device is nvme; set it, for example to /cache, or remove it"
 )
 ONE_PRECISION = "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
-FP8_NEEDS_BF16 = "training.deepspeed.fp8.enabled needs bf16.enabled: what is not FP8 is bf16; enable it"
+FP8_NEEDS_BF16 = "training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable bf16"
 
 _ANYTHING: Any = Field(json_schema_extra={"type": "object", "x-kubernetes-preserve-unknown-fields": True})
 
 
 def _size(key: str, remedy: str) -> Any:
-    """DeepSpeed takes 5e8 for a whole number, and so do we."""
+    """Declare a ZeRO size field. Like DeepSpeed, it accepts floats such as 5e8 for integers."""
     return bounded(f"{ZERO}.{key}", 0, 1e12, remedy)
 
 
@@ -76,22 +75,22 @@ class OffloadDevice(enum.StrEnum):
 
 
 class Offload(DeepSpeedSchema):
-    """Where it lies while it is not needed."""
+    """Configures where ZeRO offloads tensors while they are not in use."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(cel("has(self.nvme_path) == (self.device == 'nvme')", NVME_NEEDS_PATH))
     )
 
     device: OffloadDevice = OffloadDevice.NONE
-    """`cpu`: in the memory of the host. `nvme`: on a local disk, of which the kernel keeps in memory what has room there."""
+    """The offload target. `cpu` uses host memory. `nvme` uses a local disk, through the kernel's page cache."""
     nvme_path: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
-    """For nvme: a folder of the pod on that disk, for example /cache, where spec.cache is mounted."""
+    """The directory in the pod for NVMe offload, for example /cache, where spec.cache is mounted."""
     pin_memory: bool = False
-    """Host memory that is never swapped: faster to copy, and needs the locked memory."""
+    """If true, offloading uses pinned (page-locked) host memory, which makes transfers faster but cannot be swapped."""
 
 
 class ZeroOptimization(DeepSpeedSchema):
-    """Passed through, on top of what the trainer sets."""
+    """ZeRO settings that are passed to DeepSpeed and override the trainer's defaults."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -104,30 +103,30 @@ class ZeroOptimization(DeepSpeedSchema):
     )
 
     stage: Annotated[int, bounded(f"{ZERO}.stage", 1, 3, "3 needs the least memory")] = 3
-    """`3`: each rank keeps its part of the weights, and gathers a layer whenever it is needed. `2`: each keeps all weights, and
-    gathers them once after an update. Gradients and optimizer are divided in both. `1` is done as `2`."""
+    """The ZeRO stage. `3` partitions the weights and gathers each layer on demand. `2` keeps all weights on every rank
+    and gathers them once per update. Both partition the gradients and optimizer state. `1` is treated as `2`."""
     offload_param: Offload | None = None
-    """Of the parameters that compute."""
+    """Offloads the model parameters to host memory or disk."""
     offload_optimizer: Offload | None = None
-    """Of fp32 parameters and moments; they are updated on the host then."""
+    """Offloads the fp32 master weights and optimizer moments. The optimizer step then runs on the CPU."""
     overlap_comm: bool | None = None
-    """Reduce gradients while the backward pass goes on."""
+    """If true, gradient reduction overlaps with the backward pass."""
     contiguous_gradients: bool | None = None
-    """Copy gradients into one buffer as they are made."""
+    """If true, gradients are copied into a contiguous buffer as they are computed."""
     reduce_bucket_size: Annotated[float | None, _size("reduce_bucket_size", "5e8 is common")] = None
-    """Elements reduced at a time."""
+    """The number of gradient elements that are reduced in one operation."""
     stage3_prefetch_bucket_size: Annotated[float | None, _size("stage3_prefetch_bucket_size", "5e8 is common")] = None
-    """Elements gathered ahead."""
+    """The number of parameter elements that are prefetched."""
     stage3_param_persistence_threshold: Annotated[
         float | None, _size("stage3_param_persistence_threshold", "1e4 is common")
     ] = None
-    """Parameters of fewer elements stay gathered."""
+    """Parameters with fewer elements than this stay gathered on every rank."""
     stage3_max_live_parameters: Annotated[float | None, _size("stage3_max_live_parameters", "1e9 is common")] = None
-    """Elements gathered at most."""
+    """The maximum number of parameter elements that are gathered at the same time."""
     stage3_max_reuse_distance: Annotated[float | None, _size("stage3_max_reuse_distance", "1e9 is common")] = None
-    """Elements within which a parameter that is used again stays gathered."""
+    """A parameter stays gathered if it is used again within this many parameter elements."""
     sub_group_size: Annotated[float | None, _size("sub_group_size", "1e9 is common")] = None
-    """Elements updated at a time."""
+    """The number of parameter elements that the optimizer updates at a time."""
     stage3_gather_16bit_weights_on_model_save: bool | None = None
     """Refused."""
     allgather_partitions: bool | None = None
@@ -146,32 +145,32 @@ class ZeroOptimization(DeepSpeedSchema):
 
 
 class Fp16(DeepSpeedSchema):
-    """Mapped to training.precision: fp16, with a loss scale that finds its own way. A step whose gradients overflow is skipped
-    and lowers the scale; that is a bad step only where the scale is fixed or at its lowest."""
+    """DeepSpeed's fp16 settings. A step whose gradients overflow is skipped and lowers the loss scale. It counts as a bad
+    step only if the scale is fixed or already at its minimum."""
 
     enabled: bool = False
-    """Replaces training.precision."""
+    """If true, overrides training.precision with fp16."""
     loss_scale: Annotated[float, bounded("training.deepspeed.fp16.loss_scale", 0, 1e9, "0 means dynamic")] = 0
-    """0: dynamic."""
+    """A fixed loss scale, or 0 for dynamic loss scaling."""
     initial_scale_power: Annotated[
         int, bounded("training.deepspeed.fp16.initial_scale_power", 0, 32, "16 is common")
     ] = 16
-    """The first scale is 2 to this power."""
+    """The initial dynamic loss scale is 2 to this power."""
     loss_scale_window: Annotated[
         int, bounded("training.deepspeed.fp16.loss_scale_window", 1, 10**9, "1000 is common")
     ] = 1000
-    """Steps without overflow after which the scale doubles."""
+    """The number of steps without overflow after which the loss scale doubles."""
     hysteresis: Annotated[int, bounded("training.deepspeed.fp16.hysteresis", 1, 1000, "2 is common")] = 2
-    """Overflows after which the scale halves."""
+    """The number of overflows after which the loss scale is halved."""
     min_loss_scale: Annotated[int, bounded("training.deepspeed.fp16.min_loss_scale", 1, 10**9, "1 is common")] = 1
-    """Below it the scale never falls."""
+    """The minimum dynamic loss scale."""
 
 
 class Bf16(DeepSpeedSchema):
-    """Mapped to training.precision: bf16."""
+    """DeepSpeed's bf16 settings."""
 
     enabled: bool = False
-    """Replaces training.precision."""
+    """If true, overrides training.precision with bf16."""
 
 
 class Fp8Format(enum.StrEnum):
@@ -179,30 +178,30 @@ class Fp8Format(enum.StrEnum):
 
 
 class Fp8(DeepSpeedSchema):
-    """Mapped to training.precision: fp8. DeepSpeed itself takes this block and does nothing with it."""
+    """FP8 settings. The trainer implements them, because DeepSpeed itself ignores this block."""
 
     enabled: bool = False
-    """Replaces training.precision."""
+    """If true, overrides training.precision with fp8."""
     format: Fp8Format = Fp8Format.HYBRID
-    """Gradients in e5m2, all else in e4m3."""
+    """The FP8 format. `HYBRID` uses e5m2 for gradients and e4m3 for everything else."""
 
 
 FILE = "/etc/ciuic/deepspeed/ds_config.json"
-"""Where a rank finds the configuration of `training.deepspeedConfigMap`."""
+"""The path at which `training.deepspeedConfigMap` is mounted in the pod."""
 
 
 class ConfigMapKey(Schema):
-    """A DeepSpeed configuration as JSON, in a ConfigMap of the job's namespace. It is mounted into the pods, and the ranks check it
-    by the same rules as `deepspeed`: one that breaks them ends the attempt with the sentence."""
+    """Refers to a DeepSpeed JSON configuration in a ConfigMap in the job's namespace. The ranks validate it at startup
+    with the same rules as `deepspeed`, and exit with an error if it is invalid."""
 
     name: Name
-    """Of the ConfigMap. Best one that is immutable: ranks that read different ones end the attempt."""
+    """The name of the ConfigMap. Prefer an immutable one, because the attempt fails if ranks read different versions."""
     key: Annotated[str, Field(min_length=1, max_length=253)] = "ds_config.json"
-    """Whose value is the configuration."""
+    """The ConfigMap key that contains the DeepSpeed configuration."""
 
 
 class DeepSpeed(DeepSpeedSchema):
-    """A DeepSpeed configuration. Its keys win over the fields of training that say the same."""
+    """An inline DeepSpeed configuration. Its keys override the equivalent fields of `training`."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -240,9 +239,9 @@ class DeepSpeed(DeepSpeedSchema):
     steps_per_print: Annotated[int | None, bounded("training.deepspeed.steps_per_print", 1, 10**9, "2000 is rare")] = (
         None
     )
-    """Passed through: steps from one line of DeepSpeed's own to the next; the trainer's line comes every step."""
+    """The number of steps between DeepSpeed's own log lines. The trainer logs every step regardless."""
     wall_clock_breakdown: bool | None = None
-    """Passed through: DeepSpeed's timers, which wait for the device at every step."""
+    """If true, enables DeepSpeed's timers, which synchronize the device at every step."""
     train_batch_size: float | None = None
     """Refused."""
     optimizer: Annotated[dict[str, Any] | None, _ANYTHING] = None
@@ -268,7 +267,8 @@ class DeepSpeed(DeepSpeedSchema):
         return self
 
     def mistakes(self) -> list[str]:
-        """What the rules above refuse, of a configuration that no API server has seen."""
+        """Return the errors that the CRD rules would report, for a DeepSpeed configuration that the API server has not
+        validated."""
         found = list(out_of_bounds(self))
         zero = self.zero_optimization
         if zero and zero.stage != 3 and zero.offload_param and zero.offload_param.device is not OffloadDevice.NONE:
@@ -283,7 +283,7 @@ class DeepSpeed(DeepSpeedSchema):
         return found
 
     def precision(self) -> Precision | None:
-        """What the blocks ask for, if they do."""
+        """Return the precision that the fp8, fp16 or bf16 block enables, or None if none is enabled."""
         if self.fp8 is not None and self.fp8.enabled:
             return Precision.FP8
         if self.fp16 is not None and self.fp16.enabled:
@@ -291,7 +291,7 @@ class DeepSpeed(DeepSpeedSchema):
         return Precision.BF16 if self.bf16 is not None and self.bf16.enabled else None
 
     def passed_through(self) -> dict[str, Any]:
-        """What goes into DeepSpeed's configuration as it is."""
+        """Return the settings that are passed to DeepSpeed unchanged."""
         kept: dict[str, Any] = self.model_dump(
             mode="json", exclude_none=True, include={"zero_optimization", "steps_per_print", "wall_clock_breakdown"}
         )

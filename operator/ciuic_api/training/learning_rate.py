@@ -1,8 +1,4 @@
-"""`training.learningRate`: its fields, and the rate as a pure function of the step and of the layers a parameter is in.
-
-Read by the trainer, which writes the rate into the optimizer before every step, by `kubectl deepseek lr`, which draws it
-before anything runs, and by the CRD.
-"""
+"""Models for `training.learningRate`, and the learning rate as a pure function of the step and the layer."""
 
 import enum
 import itertools
@@ -12,7 +8,8 @@ from typing import Annotated, NamedTuple
 from ciuic_api.schema import Schema, bounded
 
 MAX_BANDS = 16
-"""With and without weight decay that makes 32 parameter groups: an optimizer step takes twice as long with 60."""
+"""The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without weight
+decay), and 60 parameter groups double the optimizer step time."""
 
 
 class Schedule(enum.StrEnum):
@@ -27,68 +24,70 @@ class Warmup(enum.StrEnum):
 
 
 class ReduceOnPlateau(Schema):
-    """Anneals faster where the loss has stopped falling: every window of two in a row whose mean loss improved by less
-    than minImprovement multiplies all later rates by factor. Steps that were skipped are not looked at."""
+    """Reduces the learning rate when the loss plateaus. From the second consecutive window in which the mean loss
+    improves by less than minImprovement, each such window multiplies the rate by factor. Skipped steps are ignored."""
 
     window_steps: Annotated[
         int, bounded("training.learningRate.reduceOnPlateau.windowSteps", 2, 10**9, "100 averages the noise away")
     ] = 100
-    """Optimizer steps whose mean loss is compared with that of the steps before."""
+    """The number of optimizer steps over which the loss is averaged for plateau detection."""
     min_improvement: Annotated[
         float,
         bounded("training.learningRate.reduceOnPlateau.minImprovement", 0, 1, "0.002 is 0.2 percent"),
     ] = 0.002
-    """Part of the mean loss by which it must fall from one window to the next to count as falling."""
+    """The minimum relative decrease of the mean loss between two windows that counts as an improvement."""
     factor: Annotated[
         float,
         bounded("training.learningRate.reduceOnPlateau.factor", 0.01, 1, "0.9 takes a tenth away"),
     ] = 0.9
-    """What the rate is multiplied by each time."""
+    """The factor by which the learning rate is multiplied at each reduction."""
     floor: Annotated[float, bounded("training.learningRate.reduceOnPlateau.floor", 0, 1, "0.1 is common")] = 0.1
-    """The product of all factors never falls below it."""
+    """The lower bound for the product of all learning rate reductions."""
 
 
 class LearningRate(Schema):
-    """Linear warm-up to the peak, then a schedule that ends with the last step, and never less than `peak * minRatio` after
-    the warm-up."""
+    """The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the last step. After
+    warmup, the scheduled rate is at least `peak * minRatio`."""
 
     peak: Annotated[float, bounded("training.learningRate.peak", 0, 10, "6e-3 suits the tiny model")] = 6e-3
-    """Learning rate at the end of the warm-up."""
+    """The learning rate at the end of warmup."""
     warmup_steps: Annotated[int, bounded("training.learningRate.warmupSteps", 0, 10**9, "1000 is common")] = 10
-    """Optimizer steps of the warm-up."""
+    """The number of optimizer steps for learning rate warmup."""
     warmup: Warmup = Warmup.UNIFORM
-    """`Uniform`: warmupSteps for all. `LayerWise`: warmupSteps * i / layers for layer i of the model, counted from 1 at the
-    embedding, so that early layers are at the peak first; the schedule of a layer begins where its own warm-up ends."""
+    """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i /
+    layers steps, so early layers reach the peak first. Each layer's schedule starts when its own warmup ends."""
     schedule: Schedule = Schedule.COSINE
-    """With p from 0 at the end of the warm-up to 1 at the last step, and as parts of peak: `Cosine` (1 + cos(pi p)) / 2;
-    `QuarterCosine` cos(pi p / 2), which stays high for longer; `RisingCosine` cos(pi (1 - p) / 2), the formula as it is often
-    printed, which rises from minRatio after the warm-up steps to the peak at the last step, and has no warm-up."""
+    """The learning rate after warmup as a fraction of peak, where p goes from 0 at the end of warmup to 1 at the last
+    step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p / 2), which stays high for longer. `RisingCosine`
+    is cos(pi (1 - p) / 2), the annealing formula as it is often printed: it stays at minRatio during warmup, then rises
+    to the peak at the last step."""
     min_ratio: Annotated[float, bounded("training.learningRate.minRatio", 0, 1, "0.1 is common")] = 0.1
-    """Lowest rate of the schedule, as a part of peak."""
+    """The minimum scheduled learning rate, as a fraction of peak."""
     reduce_on_plateau: ReduceOnPlateau | None = None
 
 
 class Band(NamedTuple):
-    """Neighbouring decoder layers, counted from 1, that share their rate."""
+    """An inclusive range of decoder layers, numbered from 1, that share a learning rate."""
 
     first: int
     last: int
 
 
 def bands(config: LearningRate, layers: int) -> tuple[Band, ...]:
-    """All layers together, or for a layer-wise warm-up as many bands of nearly equal size as there may be."""
+    """Split the layers into learning rate groups: one for uniform warmup, or up to 16 of similar size for layer-wise
+    warmup."""
     count = min(layers, MAX_BANDS) if config.warmup is Warmup.LAYER_WISE else 1
     ends = [layers * number // count for number in range(count + 1)]
     return tuple(Band(low + 1, high) for low, high in itertools.pairwise(ends))
 
 
 def warmup_steps(config: LearningRate, band: Band, layers: int) -> float:
-    """Of the band's last layer: `i * total / layers`."""
+    """Return the number of warmup steps for a layer group, which is proportional to the depth of its last layer."""
     return config.warmup_steps * band.last / layers
 
 
 def learning_rate(config: LearningRate, step: int, steps: int, warmup: float) -> float:
-    """Rate of optimizer step `step`, 1 to `steps`, for parameters that warm up for `warmup` steps."""
+    """Return the learning rate at `step` (from 1 to `steps`) for parameters that warm up for `warmup` steps."""
     if step <= warmup and config.schedule is not Schedule.RISING_COSINE:
         return config.peak * step / warmup
     progress = min(1.0, max(0.0, step - warmup) / max(1.0, steps - warmup))

@@ -1,4 +1,4 @@
-"""`training.linearPrecision`: linear layers that compute in another precision than the rest. Read by the trainer and the CRD."""
+"""The model for `training.linearPrecision`, which overrides the precision of individual linear layers."""
 
 from typing import Annotated
 
@@ -11,11 +11,11 @@ Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
 
 
 class LinearPrecision(Schema):
-    """Linear layers by name, as `model.layers.3.self_attn.o_proj`, `*.shared_experts.*` or `lm_head`; `*` stands for anything, and
-    the name of a module for all linear layers in it. A pattern that none has ends the job with the names that there are. Norms
-    and the routers of DeepSeek's models compute in fp32 anyway."""
+    """Overrides the precision of linear layers by name, such as `model.layers.3.self_attn.o_proj`, `*.shared_experts.*`
+    or `lm_head`. `*` is a wildcard, and a module name selects all linear layers in it. If a pattern matches nothing, the
+    job fails and lists the available names. Normalization layers and DeepSeek routers always compute in fp32."""
 
     fp32: Patterns = ()
-    """Layers that compute in fp32, from their 16-bit weights."""
+    """The linear layers that compute in fp32, from their 16-bit weights."""
     bf16: Patterns = ()
-    """Layers that precision fp8 leaves in bf16, beside the small ones, which it leaves anyway."""
+    """The linear layers that stay in bf16 when the precision is fp8. Small layers always stay in bf16."""

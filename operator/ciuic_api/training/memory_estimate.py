@@ -1,7 +1,7 @@
-"""How much memory a rank needs, before anything runs. Pure; used by the trainer, `kubectl deepseek submit` and Training.
+"""Estimates the peak memory of a rank before training starts.
 
-Counted is what ZeRO-3 with one recomputed layer at a time holds at its fullest: a test compares it with what a model really
-allocates. Buffers of the collectives and of the vendor's libraries are not in it.
+The estimate models ZeRO-3 with activation checkpointing of every layer. It excludes the internal buffers of collective
+and vendor libraries.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,16 +14,17 @@ if TYPE_CHECKING:
     from .spec import Training
 
 BUCKET_ELEMENTS = 200_000_000
-"""Gradients reduced together, and weights gathered ahead, unless training.deepspeed says otherwise."""
+"""The default number of elements in ZeRO's gradient reduction and parameter prefetch buckets."""
 MOST_WITHOUT_EXPERT_PARALLELISM = 30e9
-"""Parameters of a mixture-of-experts model. Above, gathering whole layers takes longer than computing with them."""
+"""The largest MoE parameter count allowed without expert parallelism. Above it, gathering a layer takes longer than
+computing it."""
 MASTER_BYTES = 12
-"""Of each parameter: fp32 weight and two moments."""
+"""The optimizer state per parameter in bytes: an fp32 master weight and two moments."""
 GRADIENT_BYTES = 4
 FILLED_BY_AUTO = 0.8
-"""Of a device's memory: what is not counted needs some, and so do the gaps between allocations."""
+"""The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and fragmentation."""
 SHORTEST_SEQUENCE = 512
-"""That is proposed, or taken for `auto`, where a longer one does not fit."""
+"""The shortest sequence length that is suggested, or selected by `auto`, to save memory."""
 HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
     {},
@@ -31,27 +32,27 @@ OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
     {"offload_optimizer": HOST, "offload_param": HOST},
     {"offload_optimizer": DISK},
 )
-"""That are proposed, the fastest that fits."""
+"""The offload configurations to suggest when memory is insufficient, ordered from fastest to slowest."""
 GIB = 2**30
 
 
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
-    """Bytes of one rank."""
+    """The estimated peak memory of one rank, in bytes."""
 
     weights: int
-    """Below ZeRO stage 3 all of them, beside the part that this rank updates."""
+    """The bytes for this rank's weight partition, plus a full copy of the weights below ZeRO stage 3."""
     gradients: int
     optimizer: int
     buckets: int
-    """Gradients on their way to the ranks that keep them, in fp32: as they are collected, and as they are sent."""
+    """The bytes for the two fp32 buffers in which gradients are collected and reduced."""
     gathered: int
-    """Weights of the largest layer, or of the embedding, in stage 3, and their gradients before they are reduced."""
+    """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage 3."""
     activations: int
-    """The inputs of all layers, and everything within one of them or within the loss."""
+    """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss."""
     on_host: int
-    """Of weights, gradients and optimizer, where they are offloaded; not counted above. Gradients are there twice: one copy is
-    added to while the update reads the other."""
+    """The bytes of weights, gradients and optimizer state that are offloaded to host memory. Gradients count twice,
+    because accumulation and the optimizer use separate buffers."""
     on_disk: int
 
     @property
@@ -70,36 +71,37 @@ class Estimate:
 
 @dataclass(frozen=True, kw_only=True)
 class Room:
-    """Bytes that a rank may use."""
+    """The memory that is available to one rank, in bytes."""
 
     host: int
-    """Its part of the container's memory, without what checkpoints take there."""
+    """The rank's share of the container's memory in bytes, excluding the memory reserved for snapshots."""
     device: int | None = None
-    """None: it computes on the host."""
+    """The accelerator memory in bytes, or None if the rank trains on the CPU."""
 
     @property
     def cpu(self) -> bool:
         return self.device is None
 
     def lacking(self, needed: Estimate) -> str:
-        """What there is where it is too little; empty: all of it fits."""
+        """Describe the memory limits that an estimate exceeds. Return an empty string if it fits."""
         if self.device is None:
             return _gib(self.host) if needed.device + needed.on_host > self.host else ""
-        short = [f"{_gib(self.device)} on its device"] if needed.device > self.device else []
-        short += [f"{_gib(self.host)} of its host's memory"] if needed.on_host > self.host else []
-        return " and ".join(short)
+        exceeded = []
+        if needed.device > self.device:
+            exceeded.append(f"{_gib(self.device)} of device memory")
+        if needed.on_host > self.host:
+            exceeded.append(f"{_gib(self.host)} of host memory")
+        return " and ".join(exceeded)
 
 
 def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
-    """`training` is resolved."""
+    """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`."""
     model = training.model.outline(training.expert_parallel)
     full = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
     width = 4 if full else 2
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
-    weights_at, optimizer_at = (
-        offload.device if offload else OffloadDevice.NONE
-        for offload in ((zero.offload_param, zero.offload_optimizer) if zero else (None, None))
-    )
+    weights_at = zero.offload_param.device if zero and zero.offload_param else OffloadDevice.NONE
+    optimizer_at = zero.offload_optimizer.device if zero and zero.offload_optimizer else OffloadDevice.NONE
     gathers = _gathers(training)
     share = -(-model.parameters // world_size)
     weights = (share if gathers else share + model.parameters) * width
@@ -110,9 +112,9 @@ def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
     ranks = training.rank_weights or (1,)
     tokens = max(divided(training.samples_at_once() * len(ranks), ranks)) * training.tokens_of_sample()
     embedding = model.vocabulary_size * model.hidden_size
-    mask = tokens * training.tokens_of_sample() * (1 + width)  # which tokens of a sample are of one document
+    mask = tokens * training.tokens_of_sample() * (1 + width)  # The document attention mask.
     layer = 2 * width * (model.layer_parameters + tokens * model.layer_outputs)
-    loss = 2 * width * embedding + tokens * model.vocabulary_size * (width + 3 * 4)  # logits, and thrice in fp32
+    loss = 2 * width * embedding + tokens * model.vocabulary_size * (width + 3 * 4)  # Logits and 3 fp32 copies.
     within = tokens * model.layer_outputs * 2 * width if layer > loss else loss - 2 * width * embedding
     return Estimate(
         weights=weights * (weights_at is OffloadDevice.NONE),
@@ -121,7 +123,7 @@ def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
         buckets=(bucket + max(bucket, model.largest_weight)) * GRADIENT_BYTES,
         gathered=(1 + gathers) * width * (model.layer_parameters if layer > loss else embedding),
         activations=tokens * model.layers * model.hidden_size * width + within + mask,
-        on_host=weights * (weights_at is not OffloadDevice.NONE)  # on their way to the disk as well
+        on_host=weights * (weights_at is not OffloadDevice.NONE)  # NVMe offload also stages weights on the host.
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
         + gradients * (optimizer_at is not OffloadDevice.NONE),
         on_disk=weights * (weights_at is OffloadDevice.NVME)
@@ -130,9 +132,10 @@ def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
 
 
 def divided(total: int, weights: Sequence[int]) -> tuple[int, ...]:
-    """Samples of each rank in proportion to the weights, by largest remainder; at least one each."""
+    """Split samples across ranks in proportion to their weights, by the largest remainder method. Each rank gets at least
+    one."""
     few: set[int] = set()
-    """Ranks whose part would be less than one."""
+    """The ranks whose proportional share is less than one sample."""
     while True:
         others = [rank for rank in range(len(weights)) if rank not in few]
         rest, whole = total - len(few), sum(weights[rank] for rank in others)
@@ -148,7 +151,10 @@ def divided(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 
 
 def fitted(training: "Training", world_size: int, room: Room, longest: int) -> "Training":
-    """With numbers for `auto`. `longest`: tokens of the longest samples in the data."""
+    """Replace `auto` sequence length and micro-batch size with the largest values that fit in memory.
+
+    `longest` is the longest sequence, in tokens, that the data can provide.
+    """
     computing = room.host if room.device is None else room.device
     usable = replace(room, **{"host" if room.cpu else "device": int(FILLED_BY_AUTO * computing)})
     if training.sequence_length == "auto":
@@ -164,7 +170,7 @@ def fitted(training: "Training", world_size: int, room: Room, longest: int) -> "
 
 
 def _lengths(most: int) -> Iterator[int]:
-    """Powers of two, the longest first; none that is short, unless nothing longer is there."""
+    """Yield candidate sequence lengths as descending powers of two. Only the first can be below the usual minimum."""
     length = 1 << max(most, 1).bit_length() - 1
     yield length
     while length > SHORTEST_SEQUENCE:
@@ -173,12 +179,12 @@ def _lengths(most: int) -> Iterator[int]:
 
 
 def _first(candidates: Sequence["Training"], world_size: int, room: Room) -> "Training":
-    """That fits, or the last one, which needs the least."""
+    """Return the first configuration that fits in memory, or the last (smallest) one if none fits."""
     return next((one for one in candidates if _fits(one, world_size, room)), candidates[-1])
 
 
 def remedies(training: "Training", world_size: int, room: Room) -> list[str]:
-    """Changes of one kind each after which it would fit."""
+    """Suggest alternative configuration changes, each of which would make training fit in memory."""
 
     def sized(samples: int, length: int) -> "Training":
         return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
@@ -192,7 +198,7 @@ def remedies(training: "Training", world_size: int, room: Room) -> list[str]:
     if _fits(sized(samples, length), world_size, room):
         shorter = f" and a sequenceLength of {length}" if length < training.tokens_of_sample() else ""
         found.append(f"a microBatchSize of {samples}{shorter}")
-    for offloads in OFFLOADS[:1] if room.cpu else OFFLOADS:  # on a CPU there is no other memory to offload to
+    for offloads in OFFLOADS[:1] if room.cpu else OFFLOADS:  # CPU training has no separate memory to offload to.
         if _fits(_at_stage_3(training, offloads), world_size, room):
             found.append(f"{_written(training, offloads)} in training.deepspeed.zero_optimization")
             break
@@ -205,7 +211,7 @@ def remedies(training: "Training", world_size: int, room: Room) -> list[str]:
 
 
 def too_large(training: "Training", world_size: int) -> str | None:
-    """A sentence for a mixture of experts that needs expert parallelism and does not have it."""
+    """Return an error message if an MoE model is too large to train without expert parallelism, otherwise None."""
     model, whole = training.model.outline(), training.expert_parallel == 1 and training.model.config is None
     if not whole or model.parameters <= MOST_WITHOUT_EXPERT_PARALLELISM:
         return None
@@ -218,7 +224,7 @@ def too_large(training: "Training", world_size: int) -> str | None:
 
 
 def problem(training: "Training", world_size: int, room: Room) -> str | None:
-    """A sentence when it can not fit."""
+    """Return an error message with suggested fixes if training does not fit in memory, otherwise None."""
     if sentence := too_large(training, world_size):
         return sentence
     needed = estimate(training, world_size, cpu=room.cpu)
@@ -230,7 +236,8 @@ def problem(training: "Training", world_size: int, room: Room) -> str | None:
 
 
 def _merged(training: "Training", micro_steps: int) -> "Training":
-    """Every step and evaluation has the same samples, in so many pieces."""
+    """Regroup the samples of each step and evaluation batch into `micro_steps` micro-batches, keeping the totals
+    unchanged."""
     evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
     changed = {"micro_batch_size": training.micro_steps() // micro_steps, "gradient_accumulation": micro_steps}
     return training.model_copy(update={**changed, "eval": evaluation})
@@ -241,13 +248,13 @@ def _fits(training: "Training", world_size: int, room: Room) -> bool:
 
 
 def _gathers(training: "Training") -> bool:
-    """Weights when they are needed, as in stage 3; else each rank keeps all of them."""
+    """Return whether the weights are partitioned across ranks and gathered on demand (ZeRO stage 3)."""
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     return zero is None or zero.stage == 3
 
 
 def _at_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
-    """With these offloads and no others."""
+    """Return a copy of the training settings that uses ZeRO stage 3 with exactly the given offloads."""
     given = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
     kept = {key: value for key, value in given.get("zero_optimization", {}).items() if not key.startswith("offload_")}
     deepspeed = {**given, "zero_optimization": {**kept, **offloads, "stage": 3}}
@@ -255,7 +262,7 @@ def _at_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "T
 
 
 def _written(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
-    """What to change for it, as a person would write it."""
+    """Format the ZeRO settings that the user must change to get stage 3 with the given offloads."""
     stage = [] if _gathers(training) else ["stage: 3"]
     if not offloads:
         return ", ".join(stage or ["no offload"])

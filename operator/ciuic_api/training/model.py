@@ -1,7 +1,4 @@
-"""`training.model`: the architecture that is trained, by preset, by single sizes, or as transformers describes it.
-
-Read by the trainer, the manifests and the CRD.
-"""
+"""Models for `training.model`, which selects a DeepSeek preset, custom sizes or a Hugging Face configuration."""
 
 import enum
 from dataclasses import asdict, dataclass, replace
@@ -19,12 +16,12 @@ class ScoringFunc(enum.StrEnum):
 
 
 MODEL_TYPES = {ScoringFunc.SIGMOID: "deepseek_v3", ScoringFunc.SOFTMAX: "deepseek_v2"}
-"""The Hugging Face `model_type` that implements each scoring_func method."""
+"""The Hugging Face `model_type` that implements each router scoring function."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Architecture:
-    """A DeepSeek model with nothing left open. The fields are those of Model, which says what they mean."""
+    """The fully resolved sizes of a DeepSeek model, named as in its Hugging Face config.json."""
 
     vocab_size: int
     hidden_size: int
@@ -47,14 +44,14 @@ class Architecture:
     routed_scaling_factor: float
 
     def parameters(self) -> int:
-        """Trainable parameters, exactly as transformers builds them with untied embeddings and no attention bias."""
+        """Count the trainable parameters as transformers builds them, with untied embeddings and no attention bias."""
         dense, mixture = self._layer_parameters()
         layers = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * mixture
         return layers + 2 * self.vocab_size * self.hidden_size + self.hidden_size
 
     def flops_per_token(self, sequence_length: int) -> int:
-        """Of forward and backward pass, without what is recomputed: six for each weight that a token meets, and attention over all
-        of its sample."""
+        """Return the forward and backward FLOPs per token: 6 per active weight, plus attention over the full sequence.
+        Recomputation is not counted."""
         dense, mixture = self._layer_parameters()
         unused = (self.n_routed_experts - self.num_experts_per_tok) * 3 * self.hidden_size * self.moe_intermediate_size
         weights = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * (
@@ -65,6 +62,7 @@ class Architecture:
         return 6 * (weights + self.vocab_size * self.hidden_size + attention)
 
     def outline(self, expert_parallel: int = 1) -> "Outline":
+        """Return the model dimensions that determine the memory use of a rank."""
         head = self.qk_rope_head_dim + self.qk_nope_head_dim
         attention = self.num_attention_heads * (3 * head + 3 * self.v_head_dim) + 4 * self.hidden_size
         expert = 3 * self.moe_intermediate_size
@@ -74,7 +72,7 @@ class Architecture:
         if expert_parallel > 1:
             experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
             mixture_parameters -= experts - experts // expert_parallel
-            mixture += 2 * self.num_experts_per_tok * self.hidden_size  # tokens on their way to the experts and back
+            mixture += 2 * self.num_experts_per_tok * self.hidden_size  # Buffers for all-to-all token dispatch.
         return Outline(
             vocabulary_size=self.vocab_size,
             hidden_size=self.hidden_size,
@@ -91,7 +89,7 @@ class Architecture:
         )
 
     def _layer_parameters(self) -> tuple[int, int]:
-        """Of a dense layer and of a mixture layer."""
+        """Return the parameter counts of one dense layer and one mixture-of-experts layer."""
         head = self.qk_rope_head_dim + self.qk_nope_head_dim
         width = self.hidden_size
         if self.q_lora_rank:
@@ -186,66 +184,68 @@ PRESETS = {
     Preset.DEEPSEEK_V2: _V2,
     Preset.DEEPSEEK_V3: _V3,
 }
-"""As published. Tiny is ours: it trains on two CPU cores."""
+"""The published DeepSeek architectures, and a Tiny test model that trains on two CPU cores."""
 PRESET_SEQUENCE = 4096
-"""Tokens of the samples that DeepSeek's models were trained with, before they learned longer ones."""
+"""The sequence length that DeepSeek models were pretrained with, before context extension."""
 AUX_LOSS_COEFFICIENTS = {
     Preset.TINY: 0.0,
     Preset.DEEPSEEK_V2_LITE: 0.001,
     Preset.DEEPSEEK_V2: 0.003,
     Preset.DEEPSEEK_V3: 0.0001,
 }
-"""Of the balance loss that they were trained with."""
+"""The load-balancing loss coefficient that each preset was trained with."""
 SIZES = tuple(asdict(_V3))
-"""The fields of Model that a preset fills in."""
+"""The names of the model fields for which a preset provides defaults."""
 
 
 class Outline(NamedTuple):
-    """What is known of every model before it is built."""
+    """The dimensions of a model that are known without building it."""
 
     vocabulary_size: int
     hidden_size: int
     layers: int
     parameters: int
     layer_parameters: int
-    """Of the largest layer, as much of it as a rank gathers."""
+    """The number of parameters that one rank gathers for the largest layer."""
     largest_weight: int
-    """At most: the embedding, or what the routed experts of a layer have in one tensor."""
+    """An upper bound for the elements in one weight tensor: the embedding, or the stacked routed experts of a layer."""
     layer_outputs: int
-    """Numbers that the backward pass through a layer needs of its forward pass, for each token; about."""
+    """The approximate number of activation values per token that one layer saves for the backward pass."""
 
 
 _DENSE_OUTPUTS = 17
-"""Times the hidden size: what is usual for layers without experts."""
+"""The typical number of saved activations per token in a dense layer, as a multiple of the hidden size."""
 
 
 class TransformersConfig(Schema):
-    """A causal language model of transformers, in the names of its config.json; the few in which documents of one sample would
-    see each other, or whose initial values the trainer does not know, are refused. Fields that are not listed here are passed
-    on as they are; what is left out has transformers' default."""
+    """The config.json of a Hugging Face causal language model. Fields that are not listed here are passed through, and
+    unset fields use the transformers defaults. A model is rejected if the trainer cannot isolate packed documents in it
+    or cannot initialize its weights."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
     )
 
     model_type: Annotated[str, Field(min_length=1, max_length=64)]
-    """As in config.json: llama, qwen3, deepseek_v3 ..."""
+    """The Hugging Face model type, such as llama, qwen3 or deepseek_v3."""
     vocab_size: Annotated[int, bounded("training.model.config.vocab_size", 1, 4194304, "it is the tokenizer's")]
-    """Rows of the embedding."""
+    """The vocabulary size of the model."""
     hidden_size: Annotated[int, bounded("training.model.config.hidden_size", 1, 1048576, "as in config.json")]
-    """Width of the residual stream."""
+    """The dimension of the hidden states."""
     num_hidden_layers: Annotated[int, bounded("training.model.config.num_hidden_layers", 1, 512, "count the layers")]
-    """Decoder layers."""
+    """The number of decoder layers."""
 
     @model_serializer(mode="wrap")
     def _with_nulls(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """In a config.json null is a value: `q_lora_rank: null` is not transformers' default of 1536."""
+        """Serialize the config with its null values, because `q_lora_rank: null`, for example, differs from the default
+        of 1536."""
         nulls = {name: None for name, value in (self.model_extra or {}).items() if value is None}
         return {**handler(self), **nulls}
 
 
 def size_in_cel(name: str, model: str = "self") -> str:
-    """What is given, else what the preset has. `model`: where the fields of Model are."""
+    """Return a CEL expression for a model size that falls back to the preset's value. `model` is the CEL path of the
+    model."""
     field = to_camel(name)
     ours = ", ".join(f"'{preset}': {getattr(architecture, name)!r}" for preset, architecture in PRESETS.items())
     preset = f"(has({model}.preset) ? {model}.preset : '{Preset.TINY}')"
@@ -291,7 +291,7 @@ _RULES = (
 
 
 def _explained(schema: dict[str, Any]) -> None:
-    """The rules, and behind each size what the presets have: `kubectl explain` shows it."""
+    """Add the validation rules to the model's schema, and append the preset values to the description of each size."""
     schema |= rules(*_RULES)
     for name in SIZES:
         having = ", ".join(f"{preset} {getattr(architecture, name)}" for preset, architecture in PRESETS.items())
@@ -299,71 +299,71 @@ def _explained(schema: dict[str, Any]) -> None:
 
 
 class Model(Schema):
-    """What is trained. Name a preset, and give beside it the sizes that shall be others: each one given wins, each one left out
-    is the preset's. Or give `config`, for any other causal language model."""
+    """The model to train. Choose a DeepSeek preset and optionally override individual sizes, which are named as in
+    config.json but in camelCase. For any other causal language model, set `config` instead."""
 
     model_config = ConfigDict(json_schema_extra=_explained)
 
     preset: Preset | None = None
-    """A DeepSeek model with the sizes that were published: latent attention, mixture of experts. Absent: Tiny, which trains on two
-    CPU cores."""
+    """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
+    to Tiny, a test model that trains on two CPU cores."""
     vocab_size: Annotated[int | None, bounded("training.model.vocabSize", 256, 4194304, "see presets")] = None
-    """Rows of the embedding; at least the vocabulary of the data's tokenizer."""
+    """The vocabulary size of the model. It must be at least that of the data's tokenizer."""
     hidden_size: Annotated[int | None, bounded("training.model.hiddenSize", 8, 65536, "see presets")] = None
-    """Width of the residual stream."""
+    """The dimension of the hidden states."""
     num_hidden_layers: Annotated[int | None, bounded("training.model.numHiddenLayers", 1, 512, "see presets")] = None
-    """Decoder layers, dense and mixture together."""
+    """The total number of decoder layers, both dense and MoE."""
     first_k_dense_replace: Annotated[
         int | None, bounded("training.model.firstKDenseReplace", 0, 512, "see presets")
     ] = None
-    """The first layers that have a dense feed-forward block instead of experts."""
+    """The number of initial layers that use a dense MLP instead of experts."""
     num_attention_heads: Annotated[int | None, bounded("training.model.numAttentionHeads", 1, 1024, "see presets")] = (
         None
     )
-    """Heads of each attention block."""
+    """The number of attention heads per layer."""
     q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 means no low rank")] = None
-    """Low rank of the query projection; 0: a full projection."""
+    """The rank of the low-rank query projection. 0 selects a full projection."""
     kv_lora_rank: Annotated[int | None, bounded("training.model.kvLoraRank", 1, 65536, "see presets")] = None
-    """Low rank that keys and values are compressed to."""
+    """The rank of the low-rank key and value projection."""
     qk_rope_head_dim: Annotated[int | None, bounded("training.model.qkRopeHeadDim", 2, 1024, "see presets")] = None
-    """Part of a head that carries the rotary position."""
+    """The number of dimensions per query and key head that use rotary position embeddings."""
     qk_nope_head_dim: Annotated[int | None, bounded("training.model.qkNopeHeadDim", 1, 1024, "see presets")] = None
-    """Part of a head without position."""
+    """The number of dimensions per query and key head that have no position embedding."""
     v_head_dim: Annotated[int | None, bounded("training.model.vHeadDim", 1, 1024, "see presets")] = None
-    """Width of a head's value."""
+    """The dimension of each value head."""
     intermediate_size: Annotated[int | None, bounded("training.model.intermediateSize", 1, 1048576, "see presets")] = (
         None
     )
-    """Inner width of a dense feed-forward block."""
+    """The intermediate dimension of a dense MLP."""
     moe_intermediate_size: Annotated[
         int | None, bounded("training.model.moeIntermediateSize", 1, 1048576, "see presets")
     ] = None
-    """Inner width of one expert."""
+    """The intermediate dimension of each expert."""
     n_routed_experts: Annotated[int | None, bounded("training.model.nRoutedExperts", 2, 4096, "see presets")] = None
-    """Experts of a mixture layer that the router chooses from."""
+    """The number of experts per MoE layer that the router chooses from."""
     n_shared_experts: Annotated[int | None, bounded("training.model.nSharedExperts", 1, 64, "see presets")] = None
-    """Experts of a mixture layer that every token uses."""
+    """The number of experts per MoE layer that process every token."""
     num_experts_per_tok: Annotated[int | None, bounded("training.model.numExpertsPerTok", 1, 64, "see presets")] = None
-    """Routed experts that a token uses."""
+    """The number of routed experts that are selected for each token."""
     n_group: Annotated[int | None, bounded("training.model.nGroup", 1, 256, "see presets")] = None
-    """Groups that the routed experts are divided into."""
+    """The number of groups that the routed experts are divided into."""
     topk_group: Annotated[int | None, bounded("training.model.topkGroup", 1, 256, "see presets")] = None
-    """Groups of experts that a token may use."""
+    """The number of expert groups that each token can be routed to."""
     scoring_func: ScoringFunc | None = None
-    """`sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly used. `softmax`, as in DeepSeek-V2:
-    only training.auxLossCoefficient keeps them so."""
+    """The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert bias balances the load; see
+    biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient balances it."""
     routed_scaling_factor: Annotated[
         float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "see presets")
     ] = None
-    """Factor on what the routed experts add."""
+    """The factor by which the output of the routed experts is scaled."""
     bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = 0.001
-    """Step of the router bias towards balanced experts after each optimizer step (aux-loss-free balancing), where the router has
-    one: with `sigmoid` scoring_func, and with a config of model_type deepseek_v3."""
+    """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
+    applies to `sigmoid` scoring and to a config with model_type deepseek_v3."""
     config: TransformersConfig | None = None
     parameters: Annotated[
         int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")
     ] = None
-    """With config: how many the model has, or a little more. The memory for checkpoints is sized by it."""
+    """The number of model parameters, or a slight overestimate. Required with `config`, to size the memory for snapshots."""
 
     pretrained: Annotated[str | None, folder("training.model.pretrained")] = None
     """Directory with config.json and safetensors files in Hugging Face format. Training starts from these weights. The model type
@@ -371,21 +371,22 @@ class Model(Schema):
     with podTemplate, or `s3://bucket/prefix`, which is read with the endpoint, region and credentials of `checkpoint`."""
 
     def architecture(self) -> Architecture:
-        """Of a model without `config`."""
+        """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is not
+        set."""
         given = {name: value for name in SIZES if (value := getattr(self, name)) is not None}
         return replace(PRESETS[self.preset or Preset.TINY], **given)
 
     def longest_sequence(self) -> int:
-        """Tokens that a sample has at most where nobody says how many."""
+        """Return the longest sequence, in tokens, that `sequenceLength: auto` can select for this model."""
         given = (self.config.model_extra or {}).get("max_position_embeddings") if self.config is not None else None
         return given if isinstance(given, int) else PRESET_SEQUENCE
 
     def outline(self, expert_parallel: int = 1) -> Outline:
-        """`expert_parallel`: ranks that share the experts of a layer."""
+        """Return the model dimensions for memory estimates, with the experts split across `expert_parallel` ranks."""
         if self.config is None or self.parameters is None:
             return self.architecture().outline(expert_parallel)
         config = self.config
-        embeddings = config.vocab_size * config.hidden_size  # those of the head may be the same
+        embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
         layer_parameters = max(0, self.parameters - embeddings) // config.num_hidden_layers
         return Outline(
             vocabulary_size=config.vocab_size,

@@ -1,6 +1,6 @@
-"""`spec.training`: the typed configuration of the built-in trainer. Read by the trainer, the manifests and the CRD.
+"""Models for `spec.training`, the configuration of the built-in trainer.
 
-Every default is the tiny model that trains on two CPU cores; a real job states its own sizes.
+The defaults describe a tiny test model that trains on two CPU cores.
 """
 
 import enum
@@ -20,12 +20,12 @@ from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
 
 
 class Source(Schema):
-    """One of several sets of token shards, all made with the same tokenizer."""
+    """One dataset in a weighted mixture. All datasets must use the same tokenizer."""
 
     path: Annotated[str, folder("training.data.sources[].path")]
-    """As `training.data.path`."""
+    """The directory or S3 URI of the dataset, in the same format as `training.data.path`."""
     weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 lets a source rest")] = 1
-    """Samples are taken from the sources in the proportion of their weights."""
+    """The relative sampling weight of this dataset in the mixture."""
 
 
 TEXT_OF_THE_IMAGE = "/opt/ciuic/data/kjv"
@@ -38,9 +38,9 @@ DATA_REQUIRED = (
 
 
 class Data(Schema):
-    """Token shards made by `ciuic-tokenize TEXT... FOLDER`, a command of the trainer image.
+    """The training data, as token shards created by the `ciuic-tokenize` command in the trainer image.
 
-    Each document is seen alone: positions start anew behind its end token, and attention does not look beyond it.
+    Packed documents are isolated: position IDs restart after each end-of-document token, and attention does not cross it.
     """
 
     model_config = ConfigDict(
@@ -57,12 +57,12 @@ class Data(Schema):
     )
 
     path: Annotated[str, folder("training.data.path")] = TEXT_OF_THE_IMAGE
-    """Folder in the pod that holds manifest.json, tokenizer.json and the shards (the default is sample text for Tiny only), or the
-    same in S3: `s3://bucket/folder`, with endpoint, region and keys of `checkpoint`. Its shards come to `cache` shortly
-    before they are read."""
+    """A directory in the pod, or `s3://bucket/prefix`, that contains manifest.json, tokenizer.json and the shards. S3
+    data uses the endpoint, region and credentials of `checkpoint`, and is prefetched to `cache`. The default is sample
+    text for the Tiny model only."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
-    """Instead of `path`: several, mixed by weight. Weights may change while the job is suspended; each source then goes on
-    where it was."""
+    """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights while the job is
+    suspended; each dataset then resumes from its previous position."""
 
     def all_sources(self) -> tuple[Source, ...]:
         return self.sources or (Source(path=self.path),)
@@ -83,33 +83,34 @@ class TrackerKind(enum.StrEnum):
 
 
 class Evaluation(Schema):
-    """Loss on the held-out part of the data."""
+    """Configures periodic evaluation of the loss on held-out data."""
 
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
-    """Optimizer steps from one evaluation to the next."""
+    """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is enough for a curve")] = 4
-    """Batches per evaluation, each of microBatchSize samples on every rank, or with `auto` of gradientAccumulation samples."""
+    """The number of batches per evaluation. A batch has microBatchSize samples per rank, or gradientAccumulation samples
+    if microBatchSize is `auto`."""
 
 
 class Profile(Schema):
-    """Steps that torch.profiler records on rank 0: a short table in its log says where time and memory went, and a trace for
-    chrome://tracing is uploaded beside the checkpoints, below `evidence/profiles/`. Recorded steps are slower."""
+    """Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use is logged, and a Chrome
+    trace is uploaded to `evidence/profiles/` under the run's S3 prefix. Profiled steps are slower."""
 
     from_step: Annotated[int, bounded("training.profile.fromStep", 1, 10**9, "10 is past the warm-up")]
-    """The first of them."""
+    """The first optimizer step to profile."""
     steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 are enough to see what repeats")] = 2
-    """How many."""
+    """The number of optimizer steps to profile."""
 
 
 def _number_or_auto(value: Any) -> Any:
-    """One sentence, where pydantic would have one for each type."""
+    """Check that a value is an integer or `auto`. This gives one error, where pydantic would give one per union member."""
     if value != "auto" and not isinstance(value, int):
         raise ValueError("write a number, or auto")
     return value
 
 
 def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
-    """For `int | Literal["auto"]`, as `bounded` is for a number."""
+    """Declare a field that is either `auto` or an integer in an inclusive range."""
     rule = cel(
         f"type(self) == int ? self >= {low} && self <= {high} : self == 'auto'",
         f"{field} must be from {low} to {high}, or auto; {remedy}",
@@ -124,8 +125,8 @@ EXPERTS_NEED_STAGE_3 = (
 
 
 class Training(Schema):
-    """The built-in DeepSpeed ZeRO-3 trainer. All defaults are for the tiny model: with another one, state at least
-    sequenceLength, learningRate and data."""
+    """Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For any other model, set
+    at least sequenceLength, learningRate and data."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -137,26 +138,26 @@ class Training(Schema):
                 "!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int"
                 " && self.microBatchSize > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed)"
                 " && has(self.deepspeed.train_micro_batch_size_per_gpu) && self.deepspeed.train_micro_batch_size_per_gpu > 1)",
-                "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize: each rank has at least one"
-                " sample; state it, or remove them",
+                "training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets at least"
+                " one sample; raise microBatchSize, or remove these fields",
             ),
             cel(
                 "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
-                "training.microBatchSize auto divides the samples of a step, whose number must be fixed; write a number, or"
+                "training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to a number, or"
                 " remove accumulation.mode",
             ),
             cel(
                 "type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation > 1)"
                 " || has(self.deepspeedConfigMap) || (has(self.deepspeed)"
                 " && has(self.deepspeed.gradient_accumulation_steps) && self.deepspeed.gradient_accumulation_steps > 1)",
-                "training.microBatchSize auto divides the samples that each rank has in a step, and gradientAccumulation says"
-                " how many these are; raise it, 16 is a start",
+                "training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples per rank"
+                " and optimizer step, for example 16",
             ),
             cel(
                 "(!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) ||"
                 " self.model.parameters <= 100000000) || self.learningRate.peak <= 0.002",
                 "training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million parameters,"
-                " and its default is for the tiny model; state it: DeepSeek-V2-Lite was trained with 4.2e-4",
+                " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
             ),
             cel(
                 f"has(self.data.sources) || self.data.path != '{TEXT_OF_THE_IMAGE}' || !(has(self.model.config)"
@@ -175,7 +176,7 @@ class Training(Schema):
             cel(
                 "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
                 " || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
-                "training.auxLossCoefficient is for DeepSeek's experts, which no other model_type of model.config has; remove it",
+                "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it",
             ),
             cel(
                 f"self.expertParallel <= 1 || (!has(self.model.config) &&"
@@ -196,7 +197,7 @@ class Training(Schema):
     )
 
     steps: Annotated[int, bounded("training.steps", 1, 10**9, "it is the number of optimizer steps")]
-    """Optimizer steps after which the job is complete."""
+    """The total number of optimizer steps to train for."""
     model: Model = Model()
     data: Data = Data()
     sequence_length: Annotated[
@@ -204,83 +205,87 @@ class Training(Schema):
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.sequenceLength", 8, 1048576, "4096 is common"),
     ] = 64
-    """Tokens per sample. `auto`: the first attempt takes the largest power of two that memory, data and model allow, and the run
-    keeps it. Presets allow the 4096 that DeepSeek's models were trained with, a config its max_position_embeddings."""
+    """The number of tokens per sample. `auto` selects the largest power of two that the memory, data and model allow at
+    the first start, and keeps it for the run. For `auto`, the model's limit is 4096 with a preset, or
+    max_position_embeddings with a config."""
     micro_batch_size: Annotated[
         int | Literal["auto"],
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.microBatchSize", 1, 65536, "lower it if memory is short"),
     ] = 4
-    """Samples per rank and micro-step. `auto`: trains as 1 does, but computes as many of the gradientAccumulation micro-steps at
-    once as memory allows."""
+    """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
+    gradientAccumulation samples per optimizer step, in the largest micro-batches that fit in memory."""
     rank_weights: Annotated[
         tuple[Annotated[int, bounded("training.rankWeights[]", 1, 1000, "2 beside 1 is twice as fast")], ...] | None,
         Field(min_length=1, max_length=4096),
     ] = None
-    """For devices that are not alike: how fast each rank is beside the others. The samples of a micro-step are divided in
-    this proportion, so a fast rank gets more than microBatchSize and needs the memory for it. Order of samples and mean loss
-    stay the same."""
+    """The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step are split in this
+    proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the mean
+    loss do not change."""
     auto_rank_weights: bool = False
-    """Each attempt begins by measuring those weights. The losses then differ in their last digits from attempt to attempt."""
+    """If true, rankWeights are measured each time the ranks start. The last digits of the loss can then differ between
+    attempts."""
     gradient_accumulation: Annotated[
         int | None, bounded("training.gradientAccumulation", 1, 65536, "1 means every micro-step updates")
     ] = None
-    """Micro-steps per optimizer step. Absent: 1, and 8 with accumulation.mode ByStep, which multiplies them."""
+    """The number of micro-steps per optimizer step. Defaults to 1, or to 8 if accumulation.mode is ByStep."""
     accumulation: Accumulation = Accumulation()
     precision: Precision = Precision.AUTO
-    """Of the forward and backward pass; auto: bf16 on an accelerator, fp32 on a CPU, where that is twice as fast. fp16 comes with
-    a loss scale that finds its own way. fp8 is bf16 with FP8 in the large linear layers, on NVIDIA's Ada, Hopper and later; without
-    them it is bf16, and the condition PrecisionUnavailable says so. Master weights and optimizer state are always fp32."""
+    """The precision of the forward and backward passes. `auto` selects bf16 on accelerators and fp32 on CPUs. `fp16` uses
+    dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere, on NVIDIA Ada, Hopper or later; other
+    devices fall back to bf16 and set the PrecisionUnavailable condition. Master weights and optimizer state are always
+    fp32."""
     linear_precision: LinearPrecision = LinearPrecision()
     learning_rate: LearningRate = LearningRate()
     weight_decay: Annotated[float, bounded("training.weightDecay", 0, 1, "0.1 is common")] = 0.1
-    """Of AdamW."""
+    """The weight decay of the AdamW optimizer."""
     gradient_clipping: Annotated[float, bounded("training.gradientClipping", 0, 1e6, "0 turns clipping off")] = 1.0
-    """Highest norm of the gradient over all parameters."""
+    """The maximum global gradient norm. 0 disables clipping."""
     aux_loss_coefficient: Annotated[
         float | None,
         bounded("training.auxLossCoefficient", 0, 1, "0 turns it off"),
         Field(
-            description="Of the auxiliary loss that keeps the experts evenly used within each sample; the loss in logs and"
-            " curves is without it. Absent: what the preset was trained with,"
+            description="The coefficient of the sequence-level auxiliary loss that balances the load of the experts. The reported"
+            " loss does not include it. Defaults to the value that the preset was trained with:"
             f" {', '.join(f'{preset} {factor}' for preset, factor in AUX_LOSS_COEFFICIENTS.items())}. 0 turns it off."
         ),
     ] = None
     expert_parallel: Annotated[
         int, bounded("training.expertParallel", 1, 4096, "8 is common; it must divide ranks and experts")
     ] = 1
-    """Ranks that hold the experts of a layer together, each its share: tokens travel to their experts. 1: every rank gathers all
-    experts of a layer, which is faster for small models. Checkpoints fit any value."""
+    """The expert-parallel size: the experts of each layer are split across this many ranks, and tokens are sent to their
+    experts. With 1, every rank gathers all experts of a layer, which is faster for small models. Checkpoints are
+    compatible with any value."""
     guards: Guards = Guards()
     seed: Annotated[int, bounded("training.seed", 0, 2**31 - 1, "any integer will do")] = 42
-    """Of initialisation and data order."""
+    """The random seed for weight initialization and data order."""
     deterministic: bool = False
-    """The same bits at every run with the same ranks and devices, also on accelerators, where it costs some speed: fixed
-    algorithms in cuBLAS, cuDNN and NCCL, and no atomic additions. On a CPU it is always so."""
+    """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
+    and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
     profile: Profile | None = None
     trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=4)] = ()
-    """Files beside the lines on stdout, which the agents bring to S3: `logs/attempt-<n>/` of the run. JsonLines: every step as
-    each rank saw it. The others: rank 0's curves for these tools, without a server; WandB and MLflow need an image with the Python
-    package wandb or mlflow."""
+    """The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's S3 prefix. `JsonLines`
+    records every step of every rank. The others record the metrics of rank 0 offline. `WandB` and `MLflow` require the
+    wandb or mlflow Python package in the image."""
     deepspeed: DeepSpeed | None = None
     deepspeed_config_map: ConfigMapKey | None = None
 
     def samples_at_once(self) -> int:
-        """Of a rank. What `auto` stands for is known where the memory is, `memory_estimate.fitted`; it is at least this."""
+        """Return the micro-batch size per rank, or its lower bound of 1 if `auto` has not been resolved yet."""
         return self.micro_batch_size if isinstance(self.micro_batch_size, int) else 1
 
     def tokens_of_sample(self) -> int:
-        """As above."""
+        """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved yet."""
         return self.sequence_length if isinstance(self.sequence_length, int) else SHORTEST_SEQUENCE
 
     def micro_steps(self) -> int:
-        """Of an optimizer step, before `accumulation` changes their number."""
+        """Return the number of micro-steps per optimizer step, before any accumulation schedule is applied."""
         usual = USUAL_BY_STEP if self.accumulation.mode is AccumulationMode.BY_STEP else 1
         return self.gradient_accumulation or usual
 
     def resolved(self) -> Self:
-        """With the fields that `deepspeed` replaces."""
+        """Return the training settings with the overrides from the DeepSpeed configuration applied."""
         if self.deepspeed is None:
             return self
         given = {
@@ -301,12 +306,11 @@ class Training(Schema):
         return model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
 
     def balance(self) -> float:
-        """The factor of the balance loss."""
+        """Return the coefficient of the expert load-balancing loss, which defaults to that of the preset."""
         if self.aux_loss_coefficient is not None:
             return self.aux_loss_coefficient
         return AUX_LOSS_COEFFICIENTS[self.model.preset or Preset.TINY]
 
 
 FIXED_FIELDS = ("model", "sequenceLength", "seed")
-"""Fields of `training` that never change in a job's life, as checkpoints fit one value of them (`ciuic_api.training.compatibility`), like
-the paths of `data`; the others may change while it is suspended."""
+"""The fields of `training` that are immutable because they are part of the checkpoint compatibility key."""

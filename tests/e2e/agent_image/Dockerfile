@@ -1,11 +1,11 @@
-# The agent without torch, for tests of what happens to pods and nodes: a hundredth of the trainer image. Built from the
-# root of the checkout by `deploy/localcluster build-image NAME --file tests/e2e/agent_image/Dockerfile --context .`
+# A small image with the agent but without torch, for tests of pod and node failures. Build it from the repository root:
+#   deploy/localcluster build-image NAME --file tests/e2e/agent_image/Dockerfile --context .
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM scratch AS wheels
 
 FROM ${BASE}
-# Of the trainer's locked packages those that the agent imports, with theirs.
+# The packages from the trainer's lock file that the agent needs, including their dependencies.
 ARG WANTED="aiohappyeyeballs aiohttp aiosignal attrs boto3 botocore frozenlist google-re2 idna jmespath msgspec multidict nvidia-ml-py propcache psutil python-dateutil s3transfer six typing-extensions urllib3 yarl"
 ARG UV=uv==0.13.9
 RUN --mount=type=bind,source=requirements/trainer.txt,target=/run/build/requirements.txt \

@@ -1,4 +1,4 @@
-"""`spec.network`, `spec.memory` and `spec.cache`: what the nodes give to the rank pods. Part of `job`."""
+"""Models for `spec.network`, `spec.memory` and `spec.cache`, which configure node resources for training pods."""
 
 import enum
 from typing import Annotated
@@ -14,7 +14,7 @@ class RdmaMode(enum.StrEnum):
 
 
 class Rdma(Schema):
-    """RDMA devices of the rank pods."""
+    """Configures RDMA devices for the training pods."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -31,17 +31,17 @@ class Rdma(Schema):
     )
 
     mode: RdmaMode = RdmaMode.NONE
-    """SharedDevice: the resource of an RDMA shared device plugin, and the capability to lock memory."""
+    """`SharedDevice` requests a resource from the RDMA shared device plugin and adds the capability to lock memory."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Name of the device plugin's resource, for example rdma/hca_shared_devices_a."""
     count: Annotated[int, bounded("network.rdma.count", 1, 64, "1 is enough for a shared device")] = 1
-    """Units of the resource for each pod."""
+    """The number of units of the RDMA resource to request per pod."""
     networks: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
-    """Value of the k8s.v1.cni.cncf.io/networks annotation: secondary networks of the pod."""
+    """The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation."""
 
 
 class Network(Schema):
-    """How the ranks reach each other."""
+    """Network settings for communication between ranks."""
 
     interface: Annotated[
         str | None,
@@ -55,7 +55,8 @@ class Network(Schema):
             ),
         ),
     ] = None
-    """Interface for collectives, checked in every pod to exist and be up. Absent: the libraries choose."""
+    """The network interface for collective operations. Each pod checks that it exists and is up. By default, the
+    collective library chooses one."""
     rdma: Rdma = Rdma()
 
 
@@ -68,9 +69,9 @@ class Memory(Schema):
     """Memory settings of the rank pods."""
 
     shm: Quantity = "1Gi"
-    """Size of /dev/shm; counted into the memory limit by Kubernetes when one is set."""
+    """The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit."""
     transparent_huge_pages: HugePages = HugePages.INHERIT
-    """Never: turned off for the training processes by prctl, whatever the node has set."""
+    """`Never` disables transparent huge pages for the training processes. `Inherit` uses the node's setting."""
 
 
 class CacheMedium(enum.StrEnum):
@@ -79,9 +80,9 @@ class CacheMedium(enum.StrEnum):
 
 
 class Cache(Schema):
-    """A local disk for data, mounted at /cache and named to the ranks as CIUIC_CACHE_DIR. Token shards from S3 are kept
-    there, in the folder ciuic-tokens, which jobs on a node may share; what was used longest ago makes room, below `size`
-    and before the disk is nine tenths full."""
+    """A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are stored in its
+    ciuic-tokens directory, which jobs on the same node can share. The least recently used shards are evicted to stay
+    below `size` and below 90% disk usage."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -101,7 +102,8 @@ class Cache(Schema):
     )
 
     medium: CacheMedium = CacheMedium.EMPTY_DIR
-    """EmptyDir lives as long as the pod; HostPath is a folder of the node and outlives it."""
+    """The volume type of the cache. `EmptyDir` is deleted with the pod. `HostPath` is a directory on the node that
+    outlives the pod."""
     path: Annotated[
         str | None,
         Field(
@@ -111,6 +113,6 @@ class Cache(Schema):
             ),
         ),
     ] = None
-    """Folder of the node, for HostPath."""
+    """The directory on the node for a HostPath cache."""
     size: Quantity | None = None
-    """Limit of the volume, for EmptyDir; absent: the node's."""
+    """The size limit of an EmptyDir cache. By default, only the node's disk limits it."""

@@ -1,4 +1,4 @@
-"""`spec.podTemplate`: what of it the API server reads and refuses. Part of `job`."""
+"""The OpenAPI schema and CEL validation rules for `spec.podTemplate`."""
 
 from typing import Any
 
@@ -43,10 +43,10 @@ _POD_SPEC: dict[str, Any] = {
 _PROTOCOL_NAMES = ", ".join(f"'{name}'" for name in PROTOCOL_ENV)
 POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     "type": "object",
-    "description": "Refines the rank pods: metadata and pod spec are merged over what the operator builds. The container"
-    " `trainer` is the one that trains; env given here wins, except names that the protocol owns."
-    " Steps longer than 30 s need a longer terminationGracePeriodSeconds, of which ranks have half for the step they are in"
-    " and a last checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your own"
+    "description": "Customizes the training pods. The metadata and pod spec are merged into the pods that the operator builds."
+    " Training runs in the container `trainer`. Environment variables set here override the defaults, except for reserved names."
+    " If a step takes longer than 30 s, raise terminationGracePeriodSeconds: ranks get half of it to finish the step and save"
+    " a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your own"
     " toleration for that taint. The memory tier is added to the memory request and limit; if you set neither, the pod"
     " requests the size of the memory tier.",
     "properties": {
@@ -75,16 +75,16 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
         cel(
             f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != '{CONTAINER}' ||"
             " (!has(c.command) && !has(c.args)))",
-            f"podTemplate.spec.containers[] gives {CONTAINER} a command, which would take the place of the agent; write it"
-            " as spec.command, beside podTemplate",
+            f"podTemplate.spec.containers[] sets command or args for {CONTAINER}, which would replace the agent; use"
+            " spec.command instead",
         ),
         cel(
             f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name == '{CONTAINER}' ||"
             " has(c.image))",
-            f"podTemplate.spec.containers[] holds a container that is not {CONTAINER} and has no image;"
-            f" name it {CONTAINER} to refine the container that trains, else give it an image",
+            f"podTemplate.spec.containers[] has a container that is not {CONTAINER} and has no image;"
+            f" name it {CONTAINER} to customize the training container, or set its image",
         ),
     ],
 }
-"""Hand-written, because CEL cannot look into x-kubernetes-preserve-unknown-fields: what a rule reads is declared here, and
-what the operator counts with."""
+"""The podTemplate schema. It declares the fields that the CEL rules or the operator depend on, because CEL cannot read
+fields under x-kubernetes-preserve-unknown-fields."""

@@ -1,4 +1,4 @@
-"""What pods and their ranks get of each accelerator's row."""
+"""Tests how accelerator vendor settings are applied to pods and ranks."""
 
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ CUSTOM = {
         ("custom", "example.com/npu", "xccl", "xpu", "torch_xpu", {"XCCL_SOCKET_IFNAME": "ib0"}),
     ],
 )
-def test_each_vendor_has_its_own(
+def test_vendor_settings_reach_pods_and_ranks(
     tmp_path: Path,
     accelerator: str,
     resource: str | None,
@@ -61,9 +61,9 @@ def test_each_vendor_has_its_own(
 @pytest.mark.parametrize(
     ("fields", "forks"),
     [({}, True), ({"prefork": "Never"}, False), ({"accelerator": "ascend"}, False)],
-    ids=["as a rule", "not wanted", "not possible"],
+    ids=["default", "disabled", "unsupported-vendor"],
 )
-def test_ranks_are_forked(fields: dict[str, Any], forks: bool) -> None:
+def test_prefork_depends_on_spec_and_vendor(fields: dict[str, Any], forks: bool) -> None:
     (container,) = rank_pod(job(**({"accelerator": "cpu"} | fields)), 0, 0, PLATFORM)["spec"]["containers"]
     (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
     assert agent_config.decode(config).prefork == forks

@@ -1,4 +1,4 @@
-"""Which checkpoints fit a job, and what is said of those that do not."""
+"""Tests the checkpoint compatibility key and the messages about incompatible checkpoints."""
 
 import json
 
@@ -16,11 +16,11 @@ def of(**changes: object) -> str:
     return contract(Training.model_validate({"steps": 100, **changes}))
 
 
-def test_what_may_change_changes_nothing() -> None:
+def test_mutable_settings_do_not_change_the_key() -> None:
     assert difference(of(steps=200, weightDecay=0.0, microBatchSize=2, model={"biasUpdateRate": 0}), OURS) == ""
 
 
-def test_what_differs_is_named_with_both_values() -> None:
+def test_difference_names_the_setting_and_both_values() -> None:
     assert difference(of(seed=43), OURS) == "seed is 43 in the checkpoint and 42 in this job"
     assert (
         difference(of(model={"numHiddenLayers": 4}), OURS)
@@ -29,7 +29,7 @@ def test_what_differs_is_named_with_both_values() -> None:
 
 
 def test_null_is_a_value_in_config_json() -> None:
-    """transformers has defaults that are none: 1536 for `q_lora_rank`, 4096 for `sliding_window`."""
+    """Null differs from unset, because transformers has non-null defaults such as 4096 for `sliding_window`."""
 
     def with_config(**given: object) -> dict[str, object]:
         config = {"model_type": "mistral", "vocab_size": 256, "hidden_size": 8, "num_hidden_layers": 1, **given}
@@ -47,7 +47,7 @@ def test_many_differences_are_counted() -> None:
     assert told.count(" in the checkpoint and ") == 3 and told.endswith("; and 1 more")
 
 
-def test_what_can_not_be_read_fits_nothing() -> None:
+def test_malformed_key_is_incompatible() -> None:
     assert difference("5ab0", OURS) == 'the compatibility key "5ab0" is malformed'
     assert difference("[1]", OURS) != "" and difference("", OURS) != ""
 

@@ -1,4 +1,4 @@
-"""Which checkpoints count: chains of attempts, forks, fresh starts."""
+"""Tests which checkpoints belong to a run's lineage after restarts, rollbacks and fresh starts."""
 
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, LineageLink
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
@@ -14,11 +14,11 @@ CHAIN = (
 )
 
 
-def test_limits_shrink_towards_the_past() -> None:
+def test_fork_steps_never_increase_toward_older_attempts() -> None:
     assert find_fork_steps(5, CHAIN) == {5: None, 3: 12, 2: 10, 1: 10}
 
 
-def test_beyond_the_fork_is_a_dead_branch() -> None:
+def test_checkpoints_after_a_fork_are_excluded() -> None:
     assert is_on_lineage(checkpoint(10, 1), 5, CHAIN)
     assert not is_on_lineage(checkpoint(15, 1), 5, CHAIN), "attempt 3 went back to 10"
     assert not is_on_lineage(checkpoint(11, 2), 5, CHAIN)
@@ -30,8 +30,8 @@ def test_a_fresh_start_ends_the_chain() -> None:
     assert not is_on_lineage(checkpoint(3, 1), 2, attempts)
 
 
-def test_of_many_attempts_since_the_last_commit_the_way_back_to_it_stays() -> None:
-    """S3 has records of those before alone."""
+def test_truncated_lineage_still_reaches_the_last_committed_checkpoint() -> None:
+    """S3 has no records of the attempts after the last committed checkpoint, so the status must link back to it."""
     found = status(last_committed=committed(40), lineage=(LineageLink(attempt=1),))
     for attempt in range(2, 40):
         restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
@@ -45,6 +45,6 @@ def test_an_unknown_parent_ends_the_chain() -> None:
     assert find_fork_steps(3, (Attempt(attempt=3, parent=2, restored=CheckpointId(5, 2)),)) == {3: None, 2: 5}
 
 
-def test_newest_first() -> None:
+def test_checkpoints_are_sorted_newest_first() -> None:
     found = [checkpoint(8, 1), checkpoint(12, 3), checkpoint(16, 1), checkpoint(10, 1)]
     assert filter_by_lineage(found, 5, CHAIN) == [checkpoint(12, 3), checkpoint(10, 1), checkpoint(8, 1)]
