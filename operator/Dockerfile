@@ -33,7 +33,7 @@ ENV PATH=/opt/ciuic/venv/bin:$PATH \
 
 FROM dependencies
 LABEL org.opencontainers.image.title="deepseekjob-operator" \
-      org.opencontainers.image.description="Runs DeepSeekJobs: creates the rank pods and keeps the training alive"
+      org.opencontainers.image.description="Runs DeepSeekJobs: creates the rank pods and recovers from failures automatically"
 
 # The project code is copied last, so that code changes rebuild in seconds.
 COPY operator/ciuic_api /opt/ciuic/lib/ciuic_api

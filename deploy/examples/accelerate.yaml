@@ -48,8 +48,8 @@ data:
     scheduler = get_cosine_schedule_with_warmup(optimizer, 10, STEPS)
     engine, optimizer = accelerator.prepare(model, optimizer)
     parameters = list(engine.parameters())
-    held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
-    print(f"ZeRO stage {engine.zero_optimization_stage()}: this rank holds {held} of {whole} parameters", flush=True)
+    local, total = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
+    print(f"ZeRO stage {engine.zero_optimization_stage()}: this rank holds {local} of {total} parameters", flush=True)
 
     text = torch.tensor(list("\n".join(pydoc_data.topics.topics.values()).encode()))
     completed = checkpoint.load(engine, scheduler)

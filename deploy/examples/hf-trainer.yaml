@@ -24,7 +24,7 @@ data:
     STEPS, SAMPLES, LENGTH = int(sys.argv[1]), 4, 128
 
 
-    class Manual(torch.utils.data.IterableDataset):
+    class PythonDocs(torch.utils.data.IterableDataset):
         """An infinite dataset that is seeded by the step number, so it resumes at the same step as the model."""
 
         completed = 0
@@ -39,13 +39,13 @@ data:
                     yield {"input_ids": tokens, "labels": tokens}
 
 
-    class Watched(TrainerCallback):
+    class DeepSeekJobCallback(TrainerCallback):
         def on_train_begin(self, args, state, control, lr_scheduler, **_):
             completed = checkpoint.load(trainer.model_wrapped, lr_scheduler)
             data.completed = state.global_step = trainer._globalstep_last_logged = completed
             parameters, stage = list(trainer.model.parameters()), trainer.model_wrapped.zero_optimization_stage()
-            held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
-            print(f"ZeRO stage {stage}: this rank holds {held} of {whole} parameters", flush=True)
+            local, total = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
+            print(f"ZeRO stage {stage}: this rank holds {local} of {total} parameters", flush=True)
 
         def on_step_end(self, args, state, control, lr_scheduler, **_):
             progress.step(state.global_step)
@@ -80,8 +80,8 @@ data:
         save_strategy="no",
         report_to="none",
     )
-    data = Manual()
-    trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Watched()])
+    data = PythonDocs()
+    trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[DeepSeekJobCallback()])
     trainer.train()
 ---
 apiVersion: ciuic.io/v1alpha1

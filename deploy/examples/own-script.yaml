@@ -23,7 +23,7 @@ data:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(0)
-    truth = torch.randn(8, 1)
+    true_weights = torch.randn(8, 1)
     model = torch.nn.Linear(8, 1)
 
     # The operator restarts a failed script, but the script must restore its own state. Rank 0 saves it in /cache, which
@@ -44,7 +44,7 @@ data:
     for step in range(int(first) + 1, STEPS + 1):
         generator = torch.Generator().manual_seed(step * 1000 + rank)
         x = torch.randn(32, 8, generator=generator)
-        loss = torch.nn.functional.mse_loss(model(x), x @ truth)
+        loss = torch.nn.functional.mse_loss(model(x), x @ true_weights)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

@@ -8,6 +8,7 @@ import msgspec
 @dataclass(frozen=True, kw_only=True)
 class Vendor:
     """The Kubernetes and PyTorch settings for one type of accelerator."""
+
     resource: str | None
     """The Kubernetes extended resource that is requested once per rank, or None for CPUs."""
     backend: str

@@ -10,6 +10,7 @@ from pydantic.alias_generators import to_camel
 
 class Schema(BaseModel):
     """An immutable API model that uses camelCase in JSON and snake_case in Python, and rejects unknown fields."""
+
     model_config = ConfigDict(
         alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True, use_attribute_docstrings=True
     )
@@ -106,4 +107,4 @@ def quantity_bytes(text: str) -> int:
             return -(-int(float(digits)) // 1000)
         return int(-(-float(digits) * _UNITS[unit] // 1))
     except (ValueError, KeyError):
-        raise ValueError(f"{text!r} is not a quantity; write for example 512Mi or 4Gi") from None
+        raise ValueError(f"{text!r} is not a quantity; for example, use 512Mi or 4Gi") from None

@@ -35,7 +35,7 @@ def test_generated_files_are_up_to_date() -> None:
 
 
 @pytest.fixture
-def copy(tmp_path: Path) -> ModuleType:
+def generator(tmp_path: Path) -> ModuleType:
     """Return a generator that works on temporary copies of its input and output files."""
     generator = load_generator()
     for path in (generator.CHART, ROOT / "docs"):
@@ -66,24 +66,27 @@ def edit(path: Path, old: str, new: str) -> None:
     ],
 )
 def test_stale_or_edited_file_is_detected_without_helm(
-    copy: ModuleType, file: str, old: str, new: str, seen_in: str
+    generator: ModuleType, file: str, old: str, new: str, seen_in: str
 ) -> None:
-    edit(copy.ROOT / file, old, new)
-    assert any(seen_in in problem for problem in copy.check(None))
+    edit(generator.ROOT / file, old, new)
+    assert any(seen_in in problem for problem in generator.check(None))
 
 
-def test_model_change_regenerates_without_helm(copy: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_change_regenerates_without_helm(generator: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     changed = json.loads(json.dumps(custom_resource_definition()).replace("it is the number of rank pods", "a number"))
-    monkeypatch.setattr(copy, "custom_resource_definition", lambda: changed)
-    assert {problem.split(" ")[0].rpartition("/")[2] for problem in copy.check(None)} == {"crd.yaml", "install.yaml"}
-    assert copy.write(None) == []
-    assert "a number" in copy.INSTALL.read_text()
-    assert copy.check(None) == []
+    monkeypatch.setattr(generator, "custom_resource_definition", lambda: changed)
+    assert {problem.split(" ")[0].rpartition("/")[2] for problem in generator.check(None)} == {
+        "crd.yaml",
+        "install.yaml",
+    }
+    assert generator.write(None) == []
+    assert "a number" in generator.INSTALL.read_text()
+    assert generator.check(None) == []
 
 
-def test_chart_change_without_helm_reports_the_stale_file(copy: ModuleType) -> None:
-    edit(copy.CHART / "values.yaml", "port: 8443", "port: 8444")
-    assert copy.write(None) == [copy.INSTALL]
+def test_chart_change_without_helm_reports_the_stale_file(generator: ModuleType) -> None:
+    edit(generator.CHART / "values.yaml", "port: 8443", "port: 8444")
+    assert generator.write(None) == [generator.INSTALL]
 
 
 def test_the_crd_is_small_enough_for_kubectl_apply() -> None:

@@ -45,4 +45,4 @@ def test_pure_modules_do_not_read_the_clock(module: str) -> None:
                 continue
             # `world.now` is the argument; `datetime.now` is the clock.
             clock = isinstance(node.value, ast.Name) and node.value.id in ("datetime", "date")
-            assert not clock, f"{file.relative_to(ROOT)}:{node.lineno} asks the clock"
+            assert not clock, f"{file.relative_to(ROOT)}:{node.lineno} reads the clock"

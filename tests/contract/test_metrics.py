@@ -89,8 +89,8 @@ def test_job_metrics_reflect_the_job_status() -> None:
         f'deepseekjob_job_restarts_total{{class="disruption",{of}}} 1.0',
         f"deepseekjob_job_mistaken_restarts_total{{{of}}} 1.0",
     } <= found
-    assert sum(line.startswith("deepseekjob_job_warning{") for line in found) == 1, "what is wrong, and holds"
-    assert not any('stage="pods"' in line for line in found if line.startswith("deepseekjob_job")), "still under way"
+    assert sum(line.startswith("deepseekjob_job_warning{") for line in found) == 1, "only active warnings"
+    assert not any('stage="pods"' in line for line in found if line.startswith("deepseekjob_job")), "stage not finished"
     assert not any(line.startswith('deepseekjob_job_ettr_ratio{name="other"') for line in found), "unknown is not zero"
 
 

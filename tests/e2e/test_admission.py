@@ -70,7 +70,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     "too many ranks": (job(ranksPerNode=65), "ranksPerNode must be from 1 to 64"),
     "command and training": (
         job(command=["python", "train.py"]),
-        "exactly one of training and command must be given: training for the built-in trainer, command for your own script",
+        "exactly one of training and command must be given: training for the built-in trainer, command for a custom script",
     ),
     "neither": (job(training=None), "exactly one of training and command must be given"),
     "unknown model field": (
@@ -103,7 +103,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "s3 path without bucket": (
         job(checkpoint={"path": "s3:///ckpts"}),
-        "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lower-case characters; write for example"
+        "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; write for example"
         " s3://my-bucket/deepseek-ckpts",
     ),
     "a local path": (
@@ -112,7 +112,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "every and memory": (
         job(checkpoint={"path": "s3://ckpt/tests", "everySteps": 25, "memory": {"everySteps": 10}}),
-        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory; change one of"
+        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot; change one of"
         " the two",
     ),
     "zero every": (
@@ -129,7 +129,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a command with checkpoints of unknown size": (
         job(training=None, command=["python", "train.py"]),
-        "checkpoint.memory.sizeLimit is needed with command, whose state nobody can estimate; write three times",
+        "checkpoint.memory.sizeLimit is required with command, whose state nobody can estimate; write three times",
     ),
     "a command with the annotation": (
         annotated("s3://ckpt/tests", job(**SCRIPT)),
@@ -137,16 +137,16 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a command with the label": (
         labelled("s3://ckpt/tests", job(**SCRIPT)),
-        "checkpoint.memory.sizeLimit is needed with command",
+        "checkpoint.memory.sizeLimit is required with command",
     ),
     "rdma without resource": (
         job(network={"rdma": {"mode": "SharedDevice"}}),
-        "network.rdma.resourceName is needed with mode SharedDevice; name the device plugin's resource",
+        "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource",
     ),
-    "cache without path": (job(cache={"medium": "HostPath"}), "cache.path is needed with medium HostPath"),
+    "cache without path": (job(cache={"medium": "HostPath"}), "cache.path is required with medium HostPath"),
     "a protocol env name": (
         job(podTemplate=env("MASTER_ADDR")),
-        "podTemplate.spec.containers[].env must not set a name that the operator owns (RANK, WORLD_SIZE,",
+        "podTemplate.spec.containers[].env must not set a variable that the operator reserves (RANK, WORLD_SIZE,",
     ),
     "a container of another name": (
         job(podTemplate={"spec": {"containers": [{"name": "main", "resources": {}}]}}),
@@ -154,7 +154,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "hostPID": (
         job(podTemplate={"spec": {"hostPID": True}}),
-        "podTemplate.spec.hostPID must not be true: the agent must be process 1 of its pod; remove it",
+        "podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it",
     ),
     "shareProcessNamespace": (
         job(podTemplate={"spec": {"shareProcessNamespace": True}}),
@@ -162,7 +162,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a job name too long": (
         with_metadata(job(), name="n" * 51),
-        "metadata.name must not be longer than 50 characters: pod names are made from it; shorten it",
+        "metadata.name must not be longer than 50 characters: pod names are derived from it; shorten it",
     ),
     "watchdog label": (
         with_metadata(job(), labels={"ciuic.io/watchdog": "yes"}),
@@ -170,7 +170,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "watchdog off and on": (
         with_metadata(job(watchdog={}), labels={"ciuic.io/watchdog": "false"}),
-        'label ciuic.io/watchdog is "false" but spec.watchdog, which turns restarts on, is given; remove one of the two',
+        'label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables restarts; remove one of the two',
     ),
     "annotation and path differ": (
         annotated("s3://other/place", job()),
@@ -190,7 +190,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "annotation without bucket": (
         annotated("s3://"),
-        'annotation ciuic.io/checkpoint-path is "s3://" but must name a bucket of 3 to 63 lower-case characters',
+        'annotation ciuic.io/checkpoint-path is "s3://" but must name a bucket of 3 to 63 lowercase characters',
     ),
     "label without bucket": (labelled("s3://"), "checkpoint.path must begin with s3:// and name a bucket"),
 }
@@ -336,14 +336,14 @@ def _group(dotted: str) -> str:
 def test_an_immutable_field_edited(kubectl: Command, existing: str, dotted: str) -> None:
     result = _edit(kubectl, existing, (dotted, FIXED[dotted]))
     assert result.returncode != 0
-    assert f"{_group(dotted)} can not be changed; delete the job and apply it again" in result.stderr
+    assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in result.stderr
 
 
 @pytest.mark.parametrize("dotted", REMOVABLE)
 def test_an_immutable_field_removed(kubectl: Command, existing: str, dotted: str) -> None:
     result = _edit(kubectl, existing, (dotted, None))
     assert result.returncode != 0
-    assert f"{_group(dotted)} can not be changed" in result.stderr
+    assert f"{_group(dotted)} cannot be changed" in result.stderr
 
 
 def test_an_immutable_field_added(kubectl: Command, namespace: str) -> None:
@@ -354,12 +354,12 @@ def test_an_immutable_field_added(kubectl: Command, namespace: str) -> None:
         _set(changed["spec"], field, value)
         result = kubectl("-n", namespace, "apply", "-f", "-", stdin=changed, check=False)
         assert result.returncode != 0
-        assert f"{field} can not be changed" in result.stderr
+        assert f"{field} cannot be changed" in result.stderr
 
 
 def test_training_swapped_for_a_command(kubectl: Command, existing: str) -> None:
     result = _edit(kubectl, existing, ("training", None), ("checkpoint", None), ("command", ["python", "x.py"]))
-    assert "training can not be added or removed; delete the job and apply another" in result.stderr
+    assert "training cannot be added or removed; delete the job and apply another" in result.stderr
 
 
 @pytest.mark.parametrize("dotted", ANY_TIME)
@@ -402,7 +402,7 @@ def test_the_checkpoint_path_can_not_move_by_annotation(kubectl: Command, namesp
     changed = kubectl("-n", namespace, "apply", "-f", "-", stdin=annotated("s3://ckpt/elsewhere"), check=False)
     assert changed.returncode != 0
     assert (
-        'the checkpoint path is "s3://ckpt/tests" and can not be changed to "s3://ckpt/elsewhere";'
+        'the checkpoint path is "s3://ckpt/tests" and cannot be changed to "s3://ckpt/elsewhere";'
         " delete the job and apply it again"
     ) in changed.stderr
 
@@ -481,7 +481,7 @@ def test_submit_tells_the_same_sentences(deepseek: Command, namespace: str, tmp_
     assert "deepseekjob bad-input applied" in submit(article).stdout
     for spec, sentence in (
         ({"checkpoint": None, "nodes": -1}, "spec.nodes is -1: nodes must be from 1 to 4096"),
-        ({"checkpoint": None, "nodes": 3}, "nodes can not be changed; delete the job and apply it again"),
+        ({"checkpoint": None, "nodes": 3}, "nodes cannot be changed; delete the job and apply it again"),
         (
             {"checkpoint": None, "training": {"steps": 10, "model": {"hidenSize": 64}}},
             "spec.training.model.hidenSize: field not declared in schema; correct or remove it",

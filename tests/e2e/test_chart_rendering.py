@@ -148,7 +148,7 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
         (
             "deepseekjob",
             "agentServer.port=8080",
-            "agentServer.port and metrics.port are both 8080; give each a port of its own",
+            "agentServer.port and metrics.port are both 8080; use different ports",
         ),
         ("deepseekjob", "image.repository=registry.corp:5000/ml/operator:0.1.0", "write its tag as image.tag"),
         (

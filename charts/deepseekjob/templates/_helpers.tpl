@@ -1,9 +1,9 @@
 {{- /* Names include the release name, so that releases do not collide, even in kube-system. */ -}}
 
 {{- define "deepseekjob.fullname" -}}
-{{- $asked := ternary "^[a-z][a-z0-9-]*$" "^[a-z0-9-]*$" (semverCompare "<1.36-0" .Capabilities.KubeVersion.Version) -}}
-{{- if not (regexMatch $asked .Release.Name) -}}
-{{- fail (printf "the release is called %s, and its Service may not be: choose a name that begins with a letter and has no dot" .Release.Name) -}}
+{{- $pattern := ternary "^[a-z][a-z0-9-]*$" "^[a-z0-9-]*$" (semverCompare "<1.36-0" .Capabilities.KubeVersion.Version) -}}
+{{- if not (regexMatch $pattern .Release.Name) -}}
+{{- fail (printf "the release name %s is not a valid Service name; choose a name that begins with a letter and has no dot" .Release.Name) -}}
 {{- end -}}
 {{- if contains .Chart.Name .Release.Name -}}
 {{- .Release.Name | trunc 50 | trimSuffix "-" -}}
@@ -49,14 +49,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{- /* The alert receivers as JSON for the operator. Their Secrets are mounted separately. */ -}}
 {{- define "deepseekjob.receivers" -}}
-{{- $told := list -}}
+{{- $receivers := list -}}
 {{- $names := dict -}}
 {{- range (.Values.alerts).receivers -}}
 {{- if hasKey $names .name -}}
-{{- fail (printf "alerts.receivers has two that are called %s; give each a name of its own" .name) -}}
+{{- fail (printf "alerts.receivers has two receivers named %s; use unique names" .name) -}}
 {{- end -}}
 {{- $_ := set $names .name true -}}
-{{- $told = append $told (merge (omit . "secretName") (dict "language" "en")) -}}
+{{- $receivers = append $receivers (merge (omit . "secretName") (dict "language" "en")) -}}
 {{- end -}}
-{{- $told | toJson -}}
+{{- $receivers | toJson -}}
 {{- end -}}

@@ -87,20 +87,20 @@ spec:
                 == name || self.command[0].endsWith(''/'' + name)) || self.command.exists(word, word in [''torch.distributed.run'',
                 ''torch.distributed.launch'', ''accelerate.commands.launch''] || word.matches(''(^|[\\n;&|(]) *(exec +)?([^
                 \\n#]*/)?(python3? +-m +)?(torchrun|deepspeed|accelerate +launch|torch[.]distributed[.](run|launch)) '')))'
-            - message: checkpoint.memory.sizeLimit is needed with command, whose state nobody can estimate; write three times
+            - message: checkpoint.memory.sizeLimit is required with command, whose state nobody can estimate; write three times
                 what the ranks of a pod keep, for example 24Gi
               rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
-            - message: training.rankWeights must have a number for each rank; give nodes x ranksPerNode of them
+            - message: training.rankWeights must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || size(self.training.rankWeights) == self.nodes
                 * self.ranksPerNode'
             - message: training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks
               rule: '!has(self.training) || self.training.expertParallel <= 1 || self.nodes * self.ranksPerNode % self.training.expertParallel
                 == 0'
-            - message: 'cache is needed for training.data in S3: its shards are kept on a disk of the node; add cache: {}
+            - message: 'cache is required for training.data in S3: its shards are kept on a disk of the node; add cache: {}
                 for one that lives as long as the pod'
               rule: '!has(self.training) || has(self.cache) || !(has(self.training.data.sources) ? self.training.data.sources.exists(s,
                 s.path.startsWith(''s3://'')) : self.training.data.path.startsWith(''s3://''))'
-            - message: 'customAccelerator describes accelerator: custom, and no other; give both or neither'
+            - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (self.accelerator == 'custom') == has(self.customAccelerator)
             properties:
               nodes:
@@ -203,19 +203,19 @@ spec:
                     || has(self.model.preset) && self.model.preset != 'Tiny')
                 - message: training.profile.fromStep must not exceed steps; lower it
                   rule: '!has(self.profile) || self.profile.fromStep <= self.steps'
-                - message: training.linearPrecision.bf16 is for precision fp8; set that, or remove the list
+                - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
                     (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
                 - message: training.auxLossCoefficient is for DeepSeek's experts, which no other model_type of model.config
                     has; remove it
                   rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || self.model.config.model_type
                     in [''deepseek_v2'', ''deepseek_v3'']'
-                - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and is 1 with model.config;
+                - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;
                     lower it
                   rule: 'self.expertParallel <= 1 || (!has(self.model.config) && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts
                     : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset)
                     ? self.model.preset : ''Tiny'')]) % self.expertParallel == 0)'
-                - message: 'training.expertParallel needs ZeRO stage 3: below it, every rank keeps all weights; set training.deepspeed.zero_optimization.stage
+                - message: 'training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set training.deepspeed.zero_optimization.stage
                     to 3, or expertParallel to 1'
                   rule: self.expertParallel <= 1 || !has(self.deepspeed) || !has(self.deepspeed.zero_optimization) || self.deepspeed.zero_optimization.stage
                     == 3
@@ -236,14 +236,14 @@ spec:
                     default:
                       biasUpdateRate: 0.001
                     x-kubernetes-validations:
-                    - message: training.model.config describes the whole model; remove preset and the sizes beside it, or
+                    - message: training.model.config describes the whole model; remove preset and the size fields, or
                         remove config
                       rule: '!has(self.config) || !(has(self.preset) || has(self.vocabSize) || has(self.hiddenSize) || has(self.numHiddenLayers)
                         || has(self.firstKDenseReplace) || has(self.numAttentionHeads) || has(self.qLoraRank) || has(self.kvLoraRank)
                         || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
                         || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
                         || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
-                    - message: 'training.model.parameters must be given with config, and only with it: presets are counted;
+                    - message: 'training.model.parameters must be set if and only if config is set;
                         add or remove it'
                       rule: has(self.config) == has(self.parameters)
                     - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
@@ -256,7 +256,7 @@ spec:
                         3, ''DeepSeek-V3'': 4}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.nGroup) ? self.nGroup
                         : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
-                    - message: training.model.numExpertsPerTok must fit into the experts of topkGroup groups; lower numExpertsPerTok
+                    - message: training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups; lower numExpertsPerTok
                       rule: '(has(self.numExpertsPerTok) ? self.numExpertsPerTok : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 6,
                         ''DeepSeek-V2'': 6, ''DeepSeek-V3'': 8}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.nGroup)
                         ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
@@ -269,7 +269,7 @@ spec:
                         160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) >= 2 * (has(self.nGroup)
                         ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
-                    - message: 'training.model.qkRopeHeadDim must be even: positions rotate pairs; add or take one'
+                    - message: 'training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions; add or subtract 1'
                       rule: '!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0'
                     - message: training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace
                       rule: '(has(self.firstKDenseReplace) ? self.firstKDenseReplace : {''Tiny'': 1, ''DeepSeek-V2-Lite'':
@@ -291,119 +291,119 @@ spec:
                         description: 'Rows of the embedding; at least the vocabulary of the data''s tokenizer. Presets: Tiny
                           1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
                         x-kubernetes-validations:
-                        - message: training.model.vocabSize must be from 256 to 4194304; see presets
+                        - message: training.model.vocabSize must be from 256 to 4194304; omit it to use the preset's value
                           rule: self >= 256 && self <= 4194304
                       hiddenSize:
                         type: integer
                         description: 'Width of the residual stream. Presets: Tiny 64, DeepSeek-V2-Lite 2048, DeepSeek-V2 5120,
                           DeepSeek-V3 7168.'
                         x-kubernetes-validations:
-                        - message: training.model.hiddenSize must be from 8 to 65536; see presets
+                        - message: training.model.hiddenSize must be from 8 to 65536; omit it to use the preset's value
                           rule: self >= 8 && self <= 65536
                       numHiddenLayers:
                         type: integer
                         description: 'Decoder layers, dense and mixture together. Presets: Tiny 3, DeepSeek-V2-Lite 27, DeepSeek-V2
                           60, DeepSeek-V3 61.'
                         x-kubernetes-validations:
-                        - message: training.model.numHiddenLayers must be from 1 to 512; see presets
+                        - message: training.model.numHiddenLayers must be from 1 to 512; omit it to use the preset's value
                           rule: self >= 1 && self <= 512
                       firstKDenseReplace:
                         type: integer
                         description: 'The first layers that have a dense feed-forward block instead of experts. Presets: Tiny
                           1, DeepSeek-V2-Lite 1, DeepSeek-V2 1, DeepSeek-V3 3.'
                         x-kubernetes-validations:
-                        - message: training.model.firstKDenseReplace must be from 0 to 512; see presets
+                        - message: training.model.firstKDenseReplace must be from 0 to 512; omit it to use the preset's value
                           rule: self >= 0 && self <= 512
                       numAttentionHeads:
                         type: integer
                         description: 'Heads of each attention block. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2 128,
                           DeepSeek-V3 128.'
                         x-kubernetes-validations:
-                        - message: training.model.numAttentionHeads must be from 1 to 1024; see presets
+                        - message: training.model.numAttentionHeads must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       qLoraRank:
                         type: integer
                         description: 'Low rank of the query projection; 0: a full projection. Presets: Tiny 32, DeepSeek-V2-Lite
                           0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
                         x-kubernetes-validations:
-                        - message: training.model.qLoraRank must be from 0 to 65536; 0 means no low rank
+                        - message: training.model.qLoraRank must be from 0 to 65536; 0 selects a full projection
                           rule: self >= 0 && self <= 65536
                       kvLoraRank:
                         type: integer
                         description: 'Low rank that keys and values are compressed to. Presets: Tiny 16, DeepSeek-V2-Lite
                           512, DeepSeek-V2 512, DeepSeek-V3 512.'
                         x-kubernetes-validations:
-                        - message: training.model.kvLoraRank must be from 1 to 65536; see presets
+                        - message: training.model.kvLoraRank must be from 1 to 65536; omit it to use the preset's value
                           rule: self >= 1 && self <= 65536
                       qkRopeHeadDim:
                         type: integer
                         description: 'Part of a head that carries the rotary position. Presets: Tiny 8, DeepSeek-V2-Lite 64,
                           DeepSeek-V2 64, DeepSeek-V3 64.'
                         x-kubernetes-validations:
-                        - message: training.model.qkRopeHeadDim must be from 2 to 1024; see presets
+                        - message: training.model.qkRopeHeadDim must be from 2 to 1024; omit it to use the preset's value
                           rule: self >= 2 && self <= 1024
                       qkNopeHeadDim:
                         type: integer
                         description: 'Part of a head without position. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
                           128, DeepSeek-V3 128.'
                         x-kubernetes-validations:
-                        - message: training.model.qkNopeHeadDim must be from 1 to 1024; see presets
+                        - message: training.model.qkNopeHeadDim must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       vHeadDim:
                         type: integer
                         description: 'Width of a head''s value. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3
                           128.'
                         x-kubernetes-validations:
-                        - message: training.model.vHeadDim must be from 1 to 1024; see presets
+                        - message: training.model.vHeadDim must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       intermediateSize:
                         type: integer
                         description: 'Inner width of a dense feed-forward block. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
                           DeepSeek-V2 12288, DeepSeek-V3 18432.'
                         x-kubernetes-validations:
-                        - message: training.model.intermediateSize must be from 1 to 1048576; see presets
+                        - message: training.model.intermediateSize must be from 1 to 1048576; omit it to use the preset's value
                           rule: self >= 1 && self <= 1048576
                       moeIntermediateSize:
                         type: integer
                         description: 'Inner width of one expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408, DeepSeek-V2 1536,
                           DeepSeek-V3 2048.'
                         x-kubernetes-validations:
-                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; see presets
+                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; omit it to use the preset's value
                           rule: self >= 1 && self <= 1048576
                       nRoutedExperts:
                         type: integer
                         description: 'Experts of a mixture layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
                           64, DeepSeek-V2 160, DeepSeek-V3 256.'
                         x-kubernetes-validations:
-                        - message: training.model.nRoutedExperts must be from 2 to 4096; see presets
+                        - message: training.model.nRoutedExperts must be from 2 to 4096; omit it to use the preset's value
                           rule: self >= 2 && self <= 4096
                       nSharedExperts:
                         type: integer
                         description: 'Experts of a mixture layer that every token uses. Presets: Tiny 1, DeepSeek-V2-Lite
                           2, DeepSeek-V2 2, DeepSeek-V3 1.'
                         x-kubernetes-validations:
-                        - message: training.model.nSharedExperts must be from 1 to 64; see presets
+                        - message: training.model.nSharedExperts must be from 1 to 64; omit it to use the preset's value
                           rule: self >= 1 && self <= 64
                       numExpertsPerTok:
                         type: integer
                         description: 'Routed experts that a token uses. Presets: Tiny 2, DeepSeek-V2-Lite 6, DeepSeek-V2 6,
                           DeepSeek-V3 8.'
                         x-kubernetes-validations:
-                        - message: training.model.numExpertsPerTok must be from 1 to 64; see presets
+                        - message: training.model.numExpertsPerTok must be from 1 to 64; omit it to use the preset's value
                           rule: self >= 1 && self <= 64
                       nGroup:
                         type: integer
                         description: 'Groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite 1,
                           DeepSeek-V2 8, DeepSeek-V3 8.'
                         x-kubernetes-validations:
-                        - message: training.model.nGroup must be from 1 to 256; see presets
+                        - message: training.model.nGroup must be from 1 to 256; omit it to use the preset's value
                           rule: self >= 1 && self <= 256
                       topkGroup:
                         type: integer
                         description: 'Groups of experts that a token may use. Presets: Tiny 1, DeepSeek-V2-Lite 1, DeepSeek-V2
                           3, DeepSeek-V3 4.'
                         x-kubernetes-validations:
-                        - message: training.model.topkGroup must be from 1 to 256; see presets
+                        - message: training.model.topkGroup must be from 1 to 256; omit it to use the preset's value
                           rule: self >= 1 && self <= 256
                       scoringFunc:
                         type: string
@@ -418,7 +418,7 @@ spec:
                         description: 'Factor on what the routed experts add. Presets: Tiny 2.5, DeepSeek-V2-Lite 1.0, DeepSeek-V2
                           16.0, DeepSeek-V3 2.5.'
                         x-kubernetes-validations:
-                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; see presets
+                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; omit it to use the preset's value
                           rule: self >= 0.01 && self <= 1000
                       biasUpdateRate:
                         type: number
@@ -451,7 +451,7 @@ spec:
                             type: integer
                             description: Rows of the embedding.
                             x-kubernetes-validations:
-                            - message: training.model.config.vocab_size must be from 1 to 4194304; it is the tokenizer's
+                            - message: training.model.config.vocab_size must be from 1 to 4194304; use the tokenizer's vocabulary size
                               rule: self >= 1 && self <= 4194304
                           hidden_size:
                             type: integer
@@ -493,7 +493,7 @@ spec:
                     default:
                       path: /opt/ciuic/data/kjv
                     x-kubernetes-validations:
-                    - message: training.data.path has no effect beside sources; put it among them or remove it
+                    - message: training.data.path has no effect when sources is set; move it into sources or remove it
                       rule: '!has(self.sources) || self.path == ''/opt/ciuic/data/kjv'''
                     - message: training.data.sources needs a weight above 0; raise one of them
                       rule: '!has(self.sources) || self.sources.exists(s, s.weight > 0)'
@@ -536,7 +536,7 @@ spec:
                               description: Samples are taken from the sources in the proportion of their weights.
                               default: 1
                               x-kubernetes-validations:
-                              - message: training.data.sources[].weight must be from 0 to 1000; 0 lets a source rest
+                              - message: training.data.sources[].weight must be from 0 to 1000; 0 disables a source
                                 rule: self >= 0 && self <= 1000
                   sequenceLength:
                     description: 'Tokens per sample. `auto`: the first attempt takes the largest power of two that memory,
@@ -552,7 +552,7 @@ spec:
                       micro-steps at once as memory allows.'
                     default: 4
                     x-kubernetes-validations:
-                    - message: training.microBatchSize must be from 1 to 65536, or auto; lower it if memory is short
+                    - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
                       rule: 'type(self) == int ? self >= 1 && self <= 65536 : self == ''auto'''
                     x-kubernetes-int-or-string: true
                   rankWeights:
@@ -565,7 +565,7 @@ spec:
                     items:
                       type: integer
                       x-kubernetes-validations:
-                      - message: training.rankWeights[] must be from 1 to 1000; 2 beside 1 is twice as fast
+                      - message: training.rankWeights[] must be from 1 to 1000; a rank with twice the weight gets twice the samples
                         rule: self >= 1 && self <= 1000
                   autoRankWeights:
                     type: boolean
@@ -577,7 +577,7 @@ spec:
                     description: 'Micro-steps per optimizer step. Absent: 1, and 8 with accumulation.mode ByStep, which multiplies
                       them.'
                     x-kubernetes-validations:
-                    - message: training.gradientAccumulation must be from 1 to 65536; 1 means every micro-step updates
+                    - message: training.gradientAccumulation must be from 1 to 65536; 1 disables gradient accumulation
                       rule: self >= 1 && self <= 65536
                   accumulation:
                     type: object
@@ -591,12 +591,12 @@ spec:
                         fromStep: 5000
                       rateScaling: None
                     x-kubernetes-validations:
-                    - message: training.accumulation.stages must stand in the order of fromStep; sort them
+                    - message: training.accumulation.stages must be sorted by fromStep; sort them
                       rule: '!has(self.stages) || self.stages.map(stage, stage.fromStep).isSorted()'
                     - message: training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages
                       rule: '!has(self.stages) || self.mode == ''ByStep'' || (self.stages.map(stage, stage.fromStep) == [1000,
                         5000] && self.stages.map(stage, stage.factor) == [1.5, 2.0])'
-                    - message: training.accumulation.prometheus and mode Dynamic need each other; add or remove one
+                    - message: training.accumulation.prometheus and mode Dynamic must be used together; add or remove one
                       rule: has(self.prometheus) == (self.mode == 'Dynamic')
                     properties:
                       mode:
@@ -827,7 +827,7 @@ spec:
                       fit any value.'
                     default: 1
                     x-kubernetes-validations:
-                    - message: training.expertParallel must be from 1 to 4096; 8 is common; it must divide ranks and experts
+                    - message: training.expertParallel must be from 1 to 4096; 8 is common; it must divide the world size and the number of experts
                       rule: self >= 1 && self <= 4096
                   guards:
                     type: object
@@ -858,7 +858,7 @@ spec:
                     description: Of initialisation and data order.
                     default: 42
                     x-kubernetes-validations:
-                    - message: training.seed must be from 0 to 2147483647; any integer will do
+                    - message: training.seed must be from 0 to 2147483647; 42 is the default
                       rule: self >= 0 && self <= 2147483647
                   deterministic:
                     type: boolean
@@ -884,7 +884,7 @@ spec:
                           of gradientAccumulation samples.
                         default: 4
                         x-kubernetes-validations:
-                        - message: training.eval.batches must be from 1 to 1000000; 4 is enough for a curve
+                        - message: training.eval.batches must be from 1 to 1000000; 4 is the default
                           rule: self >= 1 && self <= 1000000
                   profile:
                     type: object
@@ -898,14 +898,14 @@ spec:
                         type: integer
                         description: The first of them.
                         x-kubernetes-validations:
-                        - message: training.profile.fromStep must be from 1 to 1000000000; 10 is past the warm-up
+                        - message: training.profile.fromStep must be from 1 to 1000000000; 10 skips the slow first steps
                           rule: self >= 1 && self <= 1000000000
                       steps:
                         type: integer
                         description: How many.
                         default: 2
                         x-kubernetes-validations:
-                        - message: training.profile.steps must be from 1 to 100; 2 are enough to see what repeats
+                        - message: training.profile.steps must be from 1 to 100; 2 is usually enough
                           rule: self >= 1 && self <= 100
                   trackers:
                     type: array
@@ -925,29 +925,29 @@ spec:
                     type: object
                     description: A DeepSpeed configuration. Its keys win over the fields of training that say the same.
                     x-kubernetes-validations:
-                    - message: 'training.deepspeed.train_batch_size is refused: it follows from micro-batch, accumulation
+                    - message: 'training.deepspeed.train_batch_size is not supported: it follows from micro-batch, accumulation
                         and ranks; remove it'
                       rule: '!has(self.train_batch_size)'
-                    - message: 'training.deepspeed.optimizer is refused: it is AdamW; remove it and set training.learningRate.peak
+                    - message: 'training.deepspeed.optimizer is not supported: it is AdamW; remove it and set training.learningRate.peak
                         and training.weightDecay'
                       rule: '!has(self.optimizer)'
-                    - message: 'training.deepspeed.scheduler is refused: remove it and set training.learningRate'
+                    - message: 'training.deepspeed.scheduler is not supported: remove it and set training.learningRate'
                       rule: '!has(self.scheduler)'
-                    - message: 'training.deepspeed.activation_checkpointing is refused: every layer is recomputed in the backward
+                    - message: 'training.deepspeed.activation_checkpointing is not supported: every layer is recomputed in the backward
                         pass anyway; remove it'
                       rule: '!has(self.activation_checkpointing)'
-                    - message: 'training.deepspeed.communication_data_type is refused: gradients are reduced in fp32; remove
+                    - message: 'training.deepspeed.communication_data_type is not supported: gradients are reduced in fp32; remove
                         it'
                       rule: '!has(self.communication_data_type)'
-                    - message: 'training.deepspeed.data_types is refused: gradients are accumulated in fp32; remove it'
+                    - message: 'training.deepspeed.data_types is not supported: gradients are accumulated in fp32; remove it'
                       rule: '!has(self.data_types)'
-                    - message: 'training.deepspeed.checkpoint is refused: checkpoints are those of spec.checkpoint; remove
+                    - message: 'training.deepspeed.checkpoint is not supported: checkpoints are those of spec.checkpoint; remove
                         it'
                       rule: '!has(self.checkpoint)'
-                    - message: 'training.deepspeed.elasticity is refused: a job has the ranks that spec.nodes says; remove
+                    - message: 'training.deepspeed.elasticity is not supported: a job has the ranks that spec.nodes says; remove
                         it'
                       rule: '!has(self.elasticity)'
-                    - message: 'training.deepspeed.amp is refused: remove it and enable bf16 or fp16'
+                    - message: 'training.deepspeed.amp is not supported: remove it and enable bf16 or fp16'
                       rule: '!has(self.amp)'
                     - message: training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the
                         two
@@ -1051,16 +1051,16 @@ spec:
                         - message: 'training.deepspeed.zero_optimization.stage3_gather_16bit_weights_on_model_save is refused:
                             checkpoints are those of spec.checkpoint, and ciuic-export makes a model of one; remove it'
                           rule: '!has(self.stage3_gather_16bit_weights_on_model_save)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_partitions is refused: every stage is done
+                        - message: 'training.deepspeed.zero_optimization.allgather_partitions is not supported: every stage is done
                             by the engine of stage 3, which has no such choice; remove it'
                           rule: '!has(self.allgather_partitions)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_bucket_size is refused: every stage is
+                        - message: 'training.deepspeed.zero_optimization.allgather_bucket_size is not supported: every stage is
                             done by the engine of stage 3, which has no such choice; remove it'
                           rule: '!has(self.allgather_bucket_size)'
-                        - message: 'training.deepspeed.zero_optimization.reduce_scatter is refused: each rank gets its part
+                        - message: 'training.deepspeed.zero_optimization.reduce_scatter is not supported: each rank gets its part
                             of the gradients alone; remove it'
                           rule: '!has(self.reduce_scatter)'
-                        - message: 'training.deepspeed.zero_optimization.round_robin_gradients is refused: every stage is
+                        - message: 'training.deepspeed.zero_optimization.round_robin_gradients is not supported: every stage is
                             done by the engine of stage 3, which has no such choice; remove it'
                           rule: '!has(self.round_robin_gradients)'
                         properties:
@@ -1189,7 +1189,7 @@ spec:
                         description: 'Passed through: steps from one line of DeepSpeed''s own to the next; the trainer''s
                           line comes every step.'
                         x-kubernetes-validations:
-                        - message: training.deepspeed.steps_per_print must be from 1 to 1000000000; 2000 is rare
+                        - message: training.deepspeed.steps_per_print must be from 1 to 1000000000; 2000 keeps the log short
                           rule: self >= 1 && self <= 1000000000
                       wall_clock_breakdown:
                         type: boolean
@@ -1271,7 +1271,7 @@ spec:
                 description: Where checkpoints go, how often, and what is kept. Needed with `training`; with `command` they
                   are those that the script makes by `ciuic_trainer.checkpoint`.
                 x-kubernetes-validations:
-                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory;
+                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot;
                     change one of the two'
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
@@ -1282,7 +1282,7 @@ spec:
                       a job on another says so at its start. May be given by the annotation ciuic.io/checkpoint-path instead.'
                     maxLength: 1024
                     x-kubernetes-validations:
-                    - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lower-case characters; write
+                    - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; write
                         for example s3://my-bucket/deepseek-ckpts
                       rule: self.matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
                   run:
@@ -1291,8 +1291,8 @@ spec:
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: checkpoint.run may hold letters, digits, dots, dashes, underscores and slashes, and must not
-                        end with a slash; write for example team-a/moe-16b
+                    - message: checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and must not
+                        end with a slash; for example, use team-a/moe-16b
                       rule: self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')
                   resume:
                     type: string
@@ -1319,7 +1319,7 @@ spec:
                         description: 'URL of an S3-compatible store; absent: AWS.'
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: checkpoint.s3.endpoint must begin with http:// or https://; write for example http://minio:9000
+                        - message: checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000
                           rule: self.startsWith('http://') || self.startsWith('https://')
                       region:
                         type: string
@@ -1355,7 +1355,7 @@ spec:
                           steps than a rank that is.'
                         default: 0
                         x-kubernetes-validations:
-                        - message: checkpoint.memory.peers must be from 0 to 1; 1 keeps a copy in the next pod's memory
+                        - message: checkpoint.memory.peers must be from 0 to 1; 1 replicates snapshots to a peer pod
                           rule: self >= 0 && self <= 1
                       sizeLimit:
                         type: string
@@ -1383,7 +1383,7 @@ spec:
                           0: none does.'
                         default: 0
                         x-kubernetes-validations:
-                        - message: checkpoint.keep.everySteps must be from 0 to 1000000000; 0 keeps the newest only
+                        - message: checkpoint.keep.everySteps must be from 0 to 1000000000; 0 keeps only the most recent checkpoints
                           rule: self >= 0 && self <= 1000000000
               watchdog:
                 type: object
@@ -1509,7 +1509,7 @@ spec:
                           minLength: 1
                           maxLength: 512
                           x-kubernetes-validations:
-                          - message: watchdog.logRules[].pattern must be a regular expression, as RE2 has them; write for
+                          - message: watchdog.logRules[].pattern must be a regular expression in RE2 syntax; write for
                               example ^step [0-9]+
                             rule: '''''.matches(self) || !''''.matches(self)'
                         action:
@@ -1541,7 +1541,7 @@ spec:
                           minLength: 1
                           maxLength: 512
                           x-kubernetes-validations:
-                          - message: watchdog.logRules[].stopPattern must be a regular expression, as RE2 has them; write
+                          - message: watchdog.logRules[].stopPattern must be a regular expression in RE2 syntax; write
                               for example ^step [0-9]+
                             rule: '''''.matches(self) || !''''.matches(self)'
                   restarts:
@@ -1592,7 +1592,7 @@ spec:
                       mode: None
                       count: 1
                     x-kubernetes-validations:
-                    - message: network.rdma.resourceName is needed with mode SharedDevice; name the device plugin's resource,
+                    - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
                         for example rdma/hca_shared_devices_a
                       rule: '!has(self.mode) || self.mode == ''None'' || has(self.resourceName)'
                     - message: 'network.rdma.resourceName has no effect with mode None; set mode: SharedDevice or remove it'
@@ -1647,11 +1647,11 @@ spec:
                   from S3 are kept there, in the folder ciuic-tokens, which jobs on a node may share; what was used longest
                   ago makes room, below `size` and before the disk is nine tenths full.
                 x-kubernetes-validations:
-                - message: cache.path is needed with medium HostPath; name the folder of the NVMe disk on the node
+                - message: cache.path is required with medium HostPath; set it to a directory on the node's local disk
                   rule: self.medium != 'HostPath' || has(self.path)
                 - message: 'cache.path has no effect with medium EmptyDir; set medium: HostPath or remove it'
                   rule: self.medium != 'EmptyDir' || !has(self.path)
-                - message: 'cache.size has no effect with medium HostPath: a host folder has no limit; remove it'
+                - message: 'cache.size has no effect with medium HostPath: a hostPath volume has no size limit; remove it'
                   rule: self.medium != 'HostPath' || !has(self.size)
                 properties:
                   medium:
@@ -1686,7 +1686,7 @@ spec:
                     type: integer
                     description: 'How long the first pods may take to be ready before the job fails. Absent: for ever.'
                     x-kubernetes-validations:
-                    - message: runPolicy.startupDeadlineSeconds must be from 1 to 100000000; 3600 gives a queue an hour
+                    - message: runPolicy.startupDeadlineSeconds must be from 1 to 100000000; 3600 allows an hour for scheduling
                       rule: self >= 1 && self <= 100000000
                   activeDeadlineSeconds:
                     type: integer
@@ -1698,7 +1698,7 @@ spec:
                     type: integer
                     description: 'When a finished job deletes itself. Absent: never.'
                     x-kubernetes-validations:
-                    - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps it a day
+                    - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps the job for a day
                       rule: self >= 0 && self <= 100000000
                   cleanPodPolicy:
                     type: string
@@ -1724,7 +1724,7 @@ spec:
                         to other namespaces, it gets no alerts and the job has the condition `UnknownReceiver`.
                       maxLength: 40
                       x-kubernetes-validations:
-                      - message: alerts[].receiver may hold lower-case letters, digits and dashes; name a receiver of the
+                      - message: alerts[].receiver may contain only lowercase letters, digits and dashes; name a receiver of the
                           chart's alerts.receivers, for example oncall
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     when:
@@ -1762,13 +1762,13 @@ spec:
                   own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
                   the pod requests the size of the memory tier.'
                 x-kubernetes-validations:
-                - message: 'podTemplate.spec.hostPID must not be true: the agent must be process 1 of its pod; remove it'
+                - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
-                - message: 'podTemplate.spec.shareProcessNamespace must not be true: the agent must be process 1; remove it'
+                - message: 'podTemplate.spec.shareProcessNamespace must not be true: the agent must be PID 1; remove it'
                   rule: '!has(self.spec) || !has(self.spec.shareProcessNamespace) || !self.spec.shareProcessNamespace'
                 - message: podTemplate.spec.restartPolicy is set by the operator; remove it
                   rule: '!has(self.spec) || !has(self.spec.restartPolicy)'
-                - message: podTemplate.spec.containers[].env must not set a name that the operator owns (RANK, WORLD_SIZE,
+                - message: podTemplate.spec.containers[].env must not set a variable that the operator reserves (RANK, WORLD_SIZE,
                     LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, NODE_RANK, MASTER_ADDR, MASTER_PORT, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT,
                     CIUIC_AGENT_CONFIG); remove it
                   rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) || c.env.all(e,
@@ -2504,89 +2504,89 @@ spec:
                     description: Hash of the pod template and image at the time the attempt's pods were first created.
         x-kubernetes-validations:
         - rule: self.metadata.name.size() <= 50
-          message: 'metadata.name must not be longer than 50 characters: pod names are made from it; shorten it'
+          message: 'metadata.name must not be longer than 50 characters: pod names are derived from it; shorten it'
           fieldPath: .metadata.name
         - rule: has(self.spec.training) == has(oldSelf.spec.training)
-          message: training can not be added or removed; delete the job and apply another
+          message: training cannot be added or removed; delete the job and apply another
           fieldPath: .spec
         - rule: '(!has(self.spec.training) ? [] : has(self.spec.training.data.sources) ? self.spec.training.data.sources.map(s,
             s.path) : [self.spec.training.data.path]) == (!has(oldSelf.spec.training) ? [] : has(oldSelf.spec.training.data.sources)
             ? oldSelf.spec.training.data.sources.map(s, s.path) : [oldSelf.spec.training.data.path])'
-          message: training.data can not be changed; delete the job and apply it again with another checkpoint.run, unless
+          message: training.data cannot be changed; delete the job and apply it again with another checkpoint.run, unless
             the same data has only moved
           fieldPath: .spec
         - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
-          message: nodes can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.ranksPerNode) == has(oldSelf.spec.ranksPerNode) && (!has(self.spec.ranksPerNode) || self.spec.ranksPerNode
             == oldSelf.spec.ranksPerNode)
-          message: ranksPerNode can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: ranksPerNode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.accelerator) == has(oldSelf.spec.accelerator) && (!has(self.spec.accelerator) || self.spec.accelerator
             == oldSelf.spec.accelerator)
-          message: accelerator can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: accelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
             || self.spec.customAccelerator == oldSelf.spec.customAccelerator)
-          message: customAccelerator can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: customAccelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command)
-          message: command can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: command cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork)
-          message: prefork can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: prefork cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network)
-          message: network can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: network cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory)
-          message: memory can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: memory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache)
-          message: cache can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: cache cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
-          message: 'training.model can not be changed; delete the job and apply it again with another checkpoint.run: checkpoints
+          message: 'training.model cannot be changed; delete the job and apply it again with another checkpoint.run: checkpoints
             fit one model, data and seed'
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.sequenceLength)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.sequenceLength))
             && (!(has(self.spec.training) && has(self.spec.training.sequenceLength)) || self.spec.training.sequenceLength
             == oldSelf.spec.training.sequenceLength)
-          message: 'training.sequenceLength can not be changed; delete the job and apply it again with another checkpoint.run:
-            checkpoints fit one model, data and seed'
+          message: 'training.sequenceLength cannot be changed; delete the job and apply it again with another checkpoint.run:
+            existing checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.seed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.seed))
             && (!(has(self.spec.training) && has(self.spec.training.seed)) || self.spec.training.seed == oldSelf.spec.training.seed)
-          message: 'training.seed can not be changed; delete the job and apply it again with another checkpoint.run: checkpoints
+          message: 'training.seed cannot be changed; delete the job and apply it again with another checkpoint.run: checkpoints
             fit one model, data and seed'
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)
-          message: checkpoint.path can not be changed; delete the job and apply it again (it goes on from what it finds there,
+          message: checkpoint.path cannot be changed; delete the job and apply it again (it goes on from what it finds there,
             or starts at step 0)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.run))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) || self.spec.checkpoint.run == oldSelf.spec.checkpoint.run)
-          message: checkpoint.run can not be changed; delete the job and apply it again (it goes on from what it finds there,
+          message: checkpoint.run cannot be changed; delete the job and apply it again (it goes on from what it finds there,
             or starts at step 0)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resume))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) || self.spec.checkpoint.resume == oldSelf.spec.checkpoint.resume)
-          message: checkpoint.resume can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.resume cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
             oldSelf.spec.checkpoint.secretName)
-          message: checkpoint.secretName can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.secretName cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
-          message: checkpoint.s3 can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory)
-          message: checkpoint.memory can not be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.memory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)

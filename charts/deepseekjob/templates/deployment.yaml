@@ -1,5 +1,5 @@
 {{- if eq (int .Values.agentServer.port) (int .Values.metrics.port) -}}
-{{- fail (printf "agentServer.port and metrics.port are both %d; give each a port of its own" (int .Values.agentServer.port)) -}}
+{{- fail (printf "agentServer.port and metrics.port are both %d; use different ports" (int .Values.agentServer.port)) -}}
 {{- end -}}
 {{- if and .Values.webhook.enabled (has (int .Values.webhook.port) (list (int .Values.agentServer.port) (int .Values.metrics.port))) -}}
 {{- fail (printf "webhook.port is %d, which agentServer.port or metrics.port already uses; choose another port" (int .Values.webhook.port)) -}}

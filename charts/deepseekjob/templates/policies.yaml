@@ -38,7 +38,7 @@ spec:
         + '"; write ciuic.io/watchdog: "true" to turn restarts on'
     - expression: variables.watchdog.orValue('true') != 'false' || !has(object.spec.watchdog)
       message: >-
-        label ciuic.io/watchdog is "false" but spec.watchdog, which turns restarts on, is given; remove one of the two
+        label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables restarts; remove one of the two
     - expression: >-
         !variables.annotation.hasValue() || !variables.path.hasValue()
         || variables.annotation.value() == variables.path.value()
@@ -49,21 +49,21 @@ spec:
         !variables.annotation.hasValue() || variables.annotation.value().matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
       messageExpression: >-
         'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('')
-        + '" but must name a bucket of 3 to 63 lower-case characters; write for example s3://my-bucket/deepseek-ckpts'
+        + '" but must name a bucket of 3 to 63 lowercase characters; for example, use s3://my-bucket/deepseek-ckpts'
     - expression: "!variables.annotation.hasValue() || !has(object.spec.command) || has(object.spec.checkpoint)"
       messageExpression: >-
         'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('') + '" but a command needs'
-        + ' checkpoint.memory.sizeLimit as well; write three times what the ranks of a pod keep, for example 24Gi'
+        + ' checkpoint.memory.sizeLimit as well; set it to 3 times the checkpoint size per pod, for example 24Gi'
     - expression: >-
         !has(object.spec.training) && !has(object.spec.checkpoint)
         || variables.path.hasValue() || variables.annotation.hasValue()
       message: >-
-        spec.checkpoint.path is missing and training needs it to survive a restart; write for example
+        spec.checkpoint.path is missing and training needs it to survive a restart; for example, use
         s3://my-bucket/deepseek-ckpts
     - expression: >-
         !variables.oldPath.hasValue() || variables.oldPath == variables.path.or(variables.annotation)
       messageExpression: >-
-        'the checkpoint path is "' + variables.oldPath.orValue('') + '" and can not be changed to "'
+        'the checkpoint path is "' + variables.oldPath.orValue('') + '" and cannot be changed to "'
         + variables.path.or(variables.annotation).orValue('') + '"; delete the job and apply it again'
 ---
 apiVersion: admissionregistration.k8s.io/v1

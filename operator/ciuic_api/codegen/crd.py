@@ -84,7 +84,7 @@ def remove_keywords(node: dict[str, Any], *keywords: str) -> dict[str, Any]:
 def custom_resource_definition() -> dict[str, Any]:
     name_rule = cel(
         f"self.metadata.name.size() <= {MAX_JOB_NAME}",
-        f"metadata.name must not be longer than {MAX_JOB_NAME} characters: pod names are made from it; shorten it",
+        f"metadata.name must not be longer than {MAX_JOB_NAME} characters: pod names are derived from it; shorten it",
         ".metadata.name",
     )
     schema = {

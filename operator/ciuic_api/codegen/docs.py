@@ -68,7 +68,7 @@ def api_markdown() -> str:
         for path, node in _objects("status", status)
         for row in _rows(path, node)
     ]
-    parts.append(_table(("Field", "Type", "Meaning"), rows))
+    parts.append(_table(("Field", "Type", "Description"), rows))
     return "\n".join(parts)
 
 
@@ -99,7 +99,7 @@ def _next(reason: Reason) -> str:
 
 def _metadata() -> str:
     return _table(
-        ("Key", "Kind", "Meaning"),
+        ("Key", "Kind", "Description"),
         (
             (
                 f"`{LABEL_WATCHDOG}`",
@@ -183,7 +183,7 @@ def _default(node: dict[str, Any]) -> str:
     if "default" not in node:
         return ""
     if node["default"] == {}:
-        return "its fields' defaults"
+        return "see its fields"
     value = node["default"]
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 

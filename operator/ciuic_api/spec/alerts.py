@@ -56,7 +56,7 @@ class AlertRoute(Schema):
             json_schema_extra=rules(
                 cel(
                     "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
-                    "alerts[].receiver may hold lower-case letters, digits and dashes; name a receiver of the chart's"
+                    "alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from the chart's"
                     " alerts.receivers, for example oncall",
                 )
             ),

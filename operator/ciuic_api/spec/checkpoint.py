@@ -25,7 +25,7 @@ class S3(Schema):
             json_schema_extra=rules(
                 cel(
                     "self.startsWith('http://') || self.startsWith('https://')",
-                    "checkpoint.s3.endpoint must begin with http:// or https://; write for example http://minio:9000",
+                    "checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000",
                 )
             ),
         ),
@@ -43,7 +43,7 @@ class MemoryTier(Schema):
 
     every_steps: Annotated[int, bounded("checkpoint.memory.everySteps", 1, 10**9, "10 is common")] = 10
     """The number of optimizer steps between in-memory snapshots."""
-    peers: Annotated[int, bounded("checkpoint.memory.peers", 0, 1, "1 keeps a copy in the next pod's memory")] = 0
+    peers: Annotated[int, bounded("checkpoint.memory.peers", 0, 1, "1 replicates snapshots to a peer pod")] = 0
     """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
     crash."""
     size_limit: Quantity | None = None
@@ -58,7 +58,9 @@ class Keep(Schema):
     """The number of most recent checkpoints to keep in S3. Of the checkpoints saved right after an evaluation, the one
     with the lowest evaluation loss is also kept. A versioned bucket needs a lifecycle rule to free the space of deleted
     checkpoints."""
-    every_steps: Annotated[int, bounded("checkpoint.keep.everySteps", 0, 10**9, "0 keeps the newest only")] = 0
+    every_steps: Annotated[
+        int, bounded("checkpoint.keep.everySteps", 0, 10**9, "0 keeps only the most recent checkpoints")
+    ] = 0
     """Permanently keeps the first checkpoint at or after each multiple of this number of steps. 0 disables this."""
 
 
@@ -71,7 +73,7 @@ class Checkpoint(Schema):
             cel(
                 "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
                 " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
-                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads start from memory;"
+                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot;"
                 " change one of the two",
             )
         )
@@ -84,7 +86,7 @@ class Checkpoint(Schema):
             json_schema_extra=rules(
                 cel(
                     f"self.matches('^{IN_S3}$')",
-                    "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lower-case characters;"
+                    "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
                     " write for example s3://my-bucket/deepseek-ckpts",
                 )
             ),
@@ -100,8 +102,8 @@ class Checkpoint(Schema):
             json_schema_extra=rules(
                 cel(
                     "self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')",
-                    "checkpoint.run may hold letters, digits, dots, dashes, underscores and slashes, and must not end"
-                    " with a slash; write for example team-a/moe-16b",
+                    "checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and must not end"
+                    " with a slash; for example, use team-a/moe-16b",
                 )
             ),
         ),

@@ -80,7 +80,7 @@ class RunPolicy(Schema):
     suspend: bool = False
     """If true, the job saves a final checkpoint and its pods are deleted. Set it to false to resume."""
     startup_deadline_seconds: Annotated[
-        int | None, bounded("runPolicy.startupDeadlineSeconds", 1, 10**8, "3600 gives a queue an hour")
+        int | None, bounded("runPolicy.startupDeadlineSeconds", 1, 10**8, "3600 allows an hour for scheduling")
     ] = None
     """The job fails if its first pods are not ready within this many seconds. By default, there is no limit."""
     active_deadline_seconds: Annotated[
@@ -88,7 +88,7 @@ class RunPolicy(Schema):
     ] = None
     """The job fails if it has not finished this many seconds after it started. By default, there is no limit."""
     ttl_seconds_after_finished: Annotated[
-        int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps it a day")
+        int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps the job for a day")
     ] = None
     """The job is deleted this many seconds after it finishes. By default, it is kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
@@ -101,7 +101,7 @@ class JobSpec(Schema):
             cel(
                 "has(self.training) != has(self.command)",
                 "exactly one of training and command must be given: training for the built-in trainer,"
-                " command for your own script",
+                " command for a custom script",
             ),
             cel(
                 "!has(self.command) || self.nodes * self.ranksPerNode == 1 ||"
@@ -123,7 +123,7 @@ class JobSpec(Schema):
             cel(
                 "!has(self.training) || !has(self.training.rankWeights)"
                 " || size(self.training.rankWeights) == self.nodes * self.ranksPerNode",
-                "training.rankWeights must have a number for each rank; give nodes x ranksPerNode of them",
+                "training.rankWeights must have a number for each rank; list nodes x ranksPerNode values",
             ),
             cel(
                 "!has(self.training) || self.training.expertParallel <= 1"
@@ -139,7 +139,7 @@ class JobSpec(Schema):
             ),
             cel(
                 "(self.accelerator == 'custom') == has(self.customAccelerator)",
-                "customAccelerator describes accelerator: custom, and no other; give both or neither",
+                "customAccelerator and accelerator: custom must be used together; set both or neither",
             ),
         )
     )
@@ -188,4 +188,4 @@ class JobSpec(Schema):
         return text_of(self.vendor) if self.custom_accelerator else str(self.accelerator)
 
 
-assert {*VENDORS, CUSTOM} == set(Accelerator), "each accelerator needs its row in the vendor table"
+assert {*VENDORS, CUSTOM} == set(Accelerator), "every accelerator needs an entry in VENDORS"

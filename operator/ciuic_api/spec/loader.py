@@ -24,7 +24,7 @@ class _Yaml(yaml.SafeLoader):
                 continue
             if (key.tag, key.value) in seen:
                 raise yaml.composer.ComposerError(
-                    None, None, f"{key.value} is there twice; join the two", key.start_mark
+                    None, None, f"{key.value} is a duplicate key; merge the two entries", key.start_mark
                 )
             seen.add((key.tag, key.value))
         return node
@@ -49,4 +49,4 @@ def documents(text: str) -> list[Any]:
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f"line {mark.line + 1} " if mark else ""
-        raise ValueError(f"{where}is no YAML: {getattr(error, 'problem', None) or error}") from error
+        raise ValueError(f"{where}is not valid YAML: {getattr(error, 'problem', None) or error}") from error

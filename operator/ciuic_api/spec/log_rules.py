@@ -27,9 +27,7 @@ def _seconds(name: str) -> Any:
 
 def _expression(name: str) -> Any:
     """Declare a regular expression field. Its CEL rule compiles the value, so invalid patterns are rejected on apply."""
-    message = (
-        f"watchdog.logRules[].{name} must be a regular expression, as RE2 has them; write for example ^step [0-9]+"
-    )
+    message = f"watchdog.logRules[].{name} must be a regular expression in RE2 syntax; for example, use ^step [0-9]+"
     rule = cel("''.matches(self) || !''.matches(self)", message)
     return Field(min_length=1, max_length=512, json_schema_extra=rules(rule))
 

@@ -29,7 +29,7 @@ def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
             " or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)"
         )
     else:
-        message = f"{dotted} can not be changed; delete the job and apply it again {_afterwards(dotted)}"
+        message = f"{dotted} cannot be changed; delete the job and apply it again {_afterwards(dotted)}"
     return cel(rule, message, field_path=".spec")
 
 
@@ -40,7 +40,7 @@ def _same_data() -> dict[str, str]:
         f" ? {side}.spec.training.data.sources.map(s, s.path) : [{side}.spec.training.data.path])"
         for side in ("self", "oldSelf")
     ]
-    message = f"training.data can not be changed; delete the job and apply it again {_afterwards(DATA)}"
+    message = f"training.data cannot be changed; delete the job and apply it again {_afterwards(DATA)}"
     return cel(" == ".join(paths), message, field_path=".spec")
 
 
@@ -48,9 +48,11 @@ def _afterwards(dotted: str) -> str:
     if dotted == DATA:
         return "with another checkpoint.run, unless the same data has only moved"
     if dotted in NOT_RESUMED:
-        return "with another checkpoint.run: checkpoints fit one model, data and seed"
+        return (
+            "with another checkpoint.run: existing checkpoints require the same model, data, sequence length and seed"
+        )
     if dotted in ("checkpoint.path", "checkpoint.run"):
-        return "(it goes on from what it finds there, or starts at step 0)"
+        return "(it resumes from checkpoints at the new location, or starts at step 0)"
     return "(it resumes from its checkpoints)"
 
 
@@ -79,7 +81,7 @@ change at any time."""
 TRANSITIONS = (
     cel(
         "has(self.spec.training) == has(oldSelf.spec.training)",
-        "training can not be added or removed; delete the job and apply another",
+        "training cannot be added or removed; delete the job and apply another",
         ".spec",
     ),
     _same_data(),

@@ -51,7 +51,12 @@ class Modes(Schema):
 
 
 def _timeout(name: str) -> Any:
-    return bounded(f"watchdog.timeouts.{name}", 5, 10**7, "1800 is half an hour; remove it to have it learned")
+    return bounded(
+        f"watchdog.timeouts.{name}",
+        5,
+        10**7,
+        "1800 is half an hour; omit it to derive the timeout from observed durations",
+    )
 
 
 class Timeouts(Schema):

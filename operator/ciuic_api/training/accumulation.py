@@ -25,10 +25,12 @@ class Stage(Schema):
     """One stage of a gradient accumulation schedule."""
 
     from_step: Annotated[
-        int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "before it gradientAccumulation holds")
+        int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "earlier steps use gradientAccumulation")
     ]
     """The number of completed optimizer steps after which this stage applies."""
-    factor: Annotated[float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles it")]
+    factor: Annotated[
+        float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles gradientAccumulation")
+    ]
     """The multiplier for gradientAccumulation in this stage. The result is rounded down and is at least 1."""
 
 
@@ -53,7 +55,7 @@ class LoadQueries(Schema):
             json_schema_extra=rules(
                 cel(
                     "self.startsWith('http://') || self.startsWith('https://')",
-                    "training.accumulation.prometheus.url must begin with http:// or https://; write for example"
+                    "training.accumulation.prometheus.url must begin with http:// or https://; for example, use"
                     " http://prometheus.monitoring:9090",
                 )
             ),
@@ -73,7 +75,7 @@ class Accumulation(Schema):
         json_schema_extra=rules(
             cel(
                 "!has(self.stages) || self.stages.map(stage, stage.fromStep).isSorted()",
-                "training.accumulation.stages must stand in the order of fromStep; sort them",
+                "training.accumulation.stages must be sorted by fromStep; sort them",
             ),
             cel(
                 f"!has(self.stages) || self.mode == 'ByStep' || ({_USUAL_STAGES})",
@@ -81,7 +83,7 @@ class Accumulation(Schema):
             ),
             cel(
                 "has(self.prometheus) == (self.mode == 'Dynamic')",
-                "training.accumulation.prometheus and mode Dynamic need each other; add or remove one",
+                "training.accumulation.prometheus and mode Dynamic must be used together; add or remove one",
             ),
         )
     )

@@ -33,12 +33,8 @@ ZERO_REFUSED = {
     "round_robin_gradients": _NOT_IN_STAGE_3,
 }
 """The `zero_optimization` keys that the built-in trainer rejects, each with an explanation for the user."""
-WHOLE_WEIGHTS_STAY = (
-    f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
-)
-NVME_NEEDS_PATH = (
-    f"{ZERO}: nvme_path must be set if and only if the offload device is nvme; set it, for example to /cache, or remove it"
-)
+WHOLE_WEIGHTS_STAY = f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
+NVME_NEEDS_PATH = f"{ZERO}: nvme_path must be set if and only if the offload device is nvme; set it, for example to /cache, or remove it"
 ONE_PRECISION = "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
 FP8_NEEDS_BF16 = "training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable bf16"
 
@@ -51,9 +47,9 @@ def _size(key: str, remedy: str) -> Any:
 
 
 def _refuse(block: Schema, place: str, keys: Mapping[str, str]) -> None:
-    for key, why in keys.items():
+    for key, reason in keys.items():
         if getattr(block, key) is not None:
-            raise ValueError(f"{place}.{key} is refused: {why}")
+            raise ValueError(f"{place}.{key} is not supported: {reason}")
 
 
 class Precision(enum.StrEnum):
@@ -98,7 +94,10 @@ class ZeroOptimization(DeepSpeedSchema):
                 "self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'",
                 WHOLE_WEIGHTS_STAY,
             ),
-            *(cel(f"!has(self.{key})", f"{ZERO}.{key} is refused: {why}") for key, why in ZERO_REFUSED.items()),
+            *(
+                cel(f"!has(self.{key})", f"{ZERO}.{key} is not supported: {reason}")
+                for key, reason in ZERO_REFUSED.items()
+            ),
         )
     )
 
@@ -128,15 +127,15 @@ class ZeroOptimization(DeepSpeedSchema):
     sub_group_size: Annotated[float | None, _size("sub_group_size", "1e9 is common")] = None
     """The number of parameter elements that the optimizer updates at a time."""
     stage3_gather_16bit_weights_on_model_save: bool | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     allgather_partitions: bool | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     allgather_bucket_size: float | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     reduce_scatter: bool | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     round_robin_gradients: bool | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
 
     @model_validator(mode="after")
     def _has_none_of_the_refused(self) -> Self:
@@ -205,7 +204,10 @@ class DeepSpeed(DeepSpeedSchema):
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            *(cel(f"!has(self.{key})", f"training.deepspeed.{key} is refused: {why}") for key, why in REFUSED.items()),
+            *(
+                cel(f"!has(self.{key})", f"training.deepspeed.{key} is not supported: {reason}")
+                for key, reason in REFUSED.items()
+            ),
             cel(
                 "!has(self.fp16) || !self.fp16.enabled || !has(self.bf16) || !self.bf16.enabled",
                 ONE_PRECISION,
@@ -219,12 +221,12 @@ class DeepSpeed(DeepSpeedSchema):
 
     train_micro_batch_size_per_gpu: Annotated[
         int | None,
-        bounded("training.deepspeed.train_micro_batch_size_per_gpu", 1, 65536, "4 is a start"),
+        bounded("training.deepspeed.train_micro_batch_size_per_gpu", 1, 65536, "4 is a good starting point"),
     ] = None
     """Replaces training.microBatchSize."""
     gradient_accumulation_steps: Annotated[
         int | None,
-        bounded("training.deepspeed.gradient_accumulation_steps", 1, 65536, "1 is a start"),
+        bounded("training.deepspeed.gradient_accumulation_steps", 1, 65536, "1 is a good starting point"),
     ] = None
     """Replaces training.gradientAccumulation."""
     gradient_clipping: Annotated[
@@ -236,30 +238,30 @@ class DeepSpeed(DeepSpeedSchema):
     bf16: Bf16 | None = None
     fp8: Fp8 | None = None
     zero_optimization: ZeroOptimization | None = None
-    steps_per_print: Annotated[int | None, bounded("training.deepspeed.steps_per_print", 1, 10**9, "2000 is rare")] = (
-        None
-    )
+    steps_per_print: Annotated[
+        int | None, bounded("training.deepspeed.steps_per_print", 1, 10**9, "2000 keeps the log short")
+    ] = None
     """The number of steps between DeepSpeed's own log lines. The trainer logs every step regardless."""
     wall_clock_breakdown: bool | None = None
     """If true, enables DeepSpeed's timers, which synchronize the device at every step."""
     train_batch_size: float | None = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     optimizer: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     scheduler: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     activation_checkpointing: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     communication_data_type: Annotated[str | None, Field(max_length=64)] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     data_types: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     checkpoint: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     elasticity: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     amp: Annotated[dict[str, Any] | None, _ANYTHING] = None
-    """Refused."""
+    """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
 
     @model_validator(mode="after")
     def _has_none_of_the_refused(self) -> Self:

@@ -13,6 +13,6 @@ class Guards(Schema):
     """A step is skipped if its loss or log gradient norm is this many standard deviations above the recent mean. 0
     disables spike detection. At the default of 6, a norm below 4.5 times the typical norm is never a spike."""
     spike_window_steps: Annotated[
-        int, bounded("training.guards.spikeWindowSteps", 8, 512, "128 is long enough to know what is usual")
+        int, bounded("training.guards.spikeWindowSteps", 8, 512, "128 gives a stable baseline")
     ] = 128
     """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half full."""

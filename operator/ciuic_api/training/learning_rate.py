@@ -24,11 +24,11 @@ class Warmup(enum.StrEnum):
 
 
 class ReduceOnPlateau(Schema):
-    """Reduces the learning rate when the loss plateaus. From the second consecutive window in which the mean loss
-    improves by less than minImprovement, each such window multiplies the rate by factor. Skipped steps are ignored."""
+    """Reduces the learning rate when the loss plateaus. After every two consecutive windows in which the mean loss
+    improves by less than minImprovement, the rate is multiplied by factor. Skipped steps are ignored."""
 
     window_steps: Annotated[
-        int, bounded("training.learningRate.reduceOnPlateau.windowSteps", 2, 10**9, "100 averages the noise away")
+        int, bounded("training.learningRate.reduceOnPlateau.windowSteps", 2, 10**9, "100 smooths out noise in the loss")
     ] = 100
     """The number of optimizer steps over which the loss is averaged for plateau detection."""
     min_improvement: Annotated[
@@ -38,7 +38,7 @@ class ReduceOnPlateau(Schema):
     """The minimum relative decrease of the mean loss between two windows that counts as an improvement."""
     factor: Annotated[
         float,
-        bounded("training.learningRate.reduceOnPlateau.factor", 0.01, 1, "0.9 takes a tenth away"),
+        bounded("training.learningRate.reduceOnPlateau.factor", 0.01, 1, "0.9 lowers the learning rate by 10%"),
     ] = 0.9
     """The factor by which the learning rate is multiplied at each reduction."""
     floor: Annotated[float, bounded("training.learningRate.reduceOnPlateau.floor", 0, 1, "0.1 is common")] = 0.1

@@ -63,7 +63,7 @@ class Estimate:
         parts = (f"{name} {_gib(size)}" for name, size in self._parts().items())
         host = f"; on the host {_gib(self.on_host)}" if self.on_host else ""
         disk = f"; on disk {_gib(self.on_disk)}" if self.on_disk else ""
-        return f"{_gib(self.device)} a rank ({', '.join(parts)}){host}{disk}"
+        return f"{_gib(self.device)} per rank ({', '.join(parts)}){host}{disk}"
 
     def _parts(self) -> dict[str, int]:
         return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.startswith("on_")}
@@ -217,7 +217,7 @@ def too_large(training: "Training", world_size: int) -> str | None:
         return None
     return (
         f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"
-        f" {MOST_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} it needs expert parallelism. Every rank would gather"
+        f" {MOST_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism. Every rank would gather"
         f" {_gib(2 * model.layer_parameters)} for one layer and need about {estimate(training, world_size, cpu=False)}; set"
         " training.expertParallel, for example to 8, or choose fewer layers or experts"
     )
@@ -232,7 +232,7 @@ def problem(training: "Training", world_size: int, room: Room) -> str | None:
         return None
     others = " or ".join(remedies(training, world_size, room))
     remedy = f"it would fit with {others}" if others else "choose a smaller model, or more ranks with more memory"
-    return f"the training needs about {needed}, and a rank has {lacking}; {remedy}"
+    return f"training needs about {needed}, but each rank has only {lacking}; {remedy}"
 
 
 def _merged(training: "Training", micro_steps: int) -> "Training":

@@ -228,11 +228,15 @@ class TransformersConfig(Schema):
 
     model_type: Annotated[str, Field(min_length=1, max_length=64)]
     """The Hugging Face model type, such as llama, qwen3 or deepseek_v3."""
-    vocab_size: Annotated[int, bounded("training.model.config.vocab_size", 1, 4194304, "it is the tokenizer's")]
+    vocab_size: Annotated[
+        int, bounded("training.model.config.vocab_size", 1, 4194304, "use the tokenizer's vocabulary size")
+    ]
     """The vocabulary size of the model."""
-    hidden_size: Annotated[int, bounded("training.model.config.hidden_size", 1, 1048576, "as in config.json")]
+    hidden_size: Annotated[int, bounded("training.model.config.hidden_size", 1, 1048576, "copy it from config.json")]
     """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[int, bounded("training.model.config.num_hidden_layers", 1, 512, "count the layers")]
+    num_hidden_layers: Annotated[
+        int, bounded("training.model.config.num_hidden_layers", 1, 512, "copy it from config.json")
+    ]
     """The number of decoder layers."""
 
     @model_serializer(mode="wrap")
@@ -256,11 +260,11 @@ _DESCRIBED_TWICE = " || ".join(f"has(self.{to_camel(name)})" for name in ("prese
 _RULES = (
     cel(
         f"!has(self.config) || !({_DESCRIBED_TWICE})",
-        "training.model.config describes the whole model; remove preset and the sizes beside it, or remove config",
+        "training.model.config describes the whole model; remove preset and the size fields, or remove config",
     ),
     cel(
         "has(self.config) == has(self.parameters)",
-        "training.model.parameters must be given with config, and only with it: presets are counted; add or remove it",
+        "training.model.parameters must be set if and only if config is set; add or remove it",
     ),
     cel(
         f"{size_in_cel('n_routed_experts')} % {size_in_cel('n_group')} == 0",
@@ -273,7 +277,7 @@ _RULES = (
     cel(
         f"{size_in_cel('num_experts_per_tok')} * {size_in_cel('n_group')}"
         f" <= {size_in_cel('n_routed_experts')} * {size_in_cel('topk_group')}",
-        "training.model.numExpertsPerTok must fit into the experts of topkGroup groups; lower numExpertsPerTok",
+        "training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups; lower numExpertsPerTok",
     ),
     cel(
         f"{size_in_cel('n_routed_experts')} >= 2 * {size_in_cel('n_group')}",
@@ -281,7 +285,7 @@ _RULES = (
     ),
     cel(
         "!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0",
-        "training.model.qkRopeHeadDim must be even: positions rotate pairs; add or take one",
+        "training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions; add or subtract 1",
     ),
     cel(
         f"{size_in_cel('first_k_dense_replace')} <= {size_in_cel('num_hidden_layers')}",
@@ -307,53 +311,77 @@ class Model(Schema):
     preset: Preset | None = None
     """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
     to Tiny, a test model that trains on two CPU cores."""
-    vocab_size: Annotated[int | None, bounded("training.model.vocabSize", 256, 4194304, "see presets")] = None
+    vocab_size: Annotated[
+        int | None, bounded("training.model.vocabSize", 256, 4194304, "omit it to use the preset's value")
+    ] = None
     """The vocabulary size of the model. It must be at least that of the data's tokenizer."""
-    hidden_size: Annotated[int | None, bounded("training.model.hiddenSize", 8, 65536, "see presets")] = None
+    hidden_size: Annotated[
+        int | None, bounded("training.model.hiddenSize", 8, 65536, "omit it to use the preset's value")
+    ] = None
     """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[int | None, bounded("training.model.numHiddenLayers", 1, 512, "see presets")] = None
+    num_hidden_layers: Annotated[
+        int | None, bounded("training.model.numHiddenLayers", 1, 512, "omit it to use the preset's value")
+    ] = None
     """The total number of decoder layers, both dense and MoE."""
     first_k_dense_replace: Annotated[
-        int | None, bounded("training.model.firstKDenseReplace", 0, 512, "see presets")
+        int | None, bounded("training.model.firstKDenseReplace", 0, 512, "omit it to use the preset's value")
     ] = None
     """The number of initial layers that use a dense MLP instead of experts."""
-    num_attention_heads: Annotated[int | None, bounded("training.model.numAttentionHeads", 1, 1024, "see presets")] = (
-        None
-    )
+    num_attention_heads: Annotated[
+        int | None, bounded("training.model.numAttentionHeads", 1, 1024, "omit it to use the preset's value")
+    ] = None
     """The number of attention heads per layer."""
-    q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 means no low rank")] = None
-    """The rank of the low-rank query projection. 0 selects a full projection."""
-    kv_lora_rank: Annotated[int | None, bounded("training.model.kvLoraRank", 1, 65536, "see presets")] = None
-    """The rank of the low-rank key and value projection."""
-    qk_rope_head_dim: Annotated[int | None, bounded("training.model.qkRopeHeadDim", 2, 1024, "see presets")] = None
-    """The number of dimensions per query and key head that use rotary position embeddings."""
-    qk_nope_head_dim: Annotated[int | None, bounded("training.model.qkNopeHeadDim", 1, 1024, "see presets")] = None
-    """The number of dimensions per query and key head that have no position embedding."""
-    v_head_dim: Annotated[int | None, bounded("training.model.vHeadDim", 1, 1024, "see presets")] = None
-    """The dimension of each value head."""
-    intermediate_size: Annotated[int | None, bounded("training.model.intermediateSize", 1, 1048576, "see presets")] = (
+    q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 selects a full projection")] = (
         None
     )
+    """The rank of the low-rank query projection. 0 selects a full projection."""
+    kv_lora_rank: Annotated[
+        int | None, bounded("training.model.kvLoraRank", 1, 65536, "omit it to use the preset's value")
+    ] = None
+    """The rank of the low-rank key and value projection."""
+    qk_rope_head_dim: Annotated[
+        int | None, bounded("training.model.qkRopeHeadDim", 2, 1024, "omit it to use the preset's value")
+    ] = None
+    """The number of dimensions per query and key head that use rotary position embeddings."""
+    qk_nope_head_dim: Annotated[
+        int | None, bounded("training.model.qkNopeHeadDim", 1, 1024, "omit it to use the preset's value")
+    ] = None
+    """The number of dimensions per query and key head that have no position embedding."""
+    v_head_dim: Annotated[
+        int | None, bounded("training.model.vHeadDim", 1, 1024, "omit it to use the preset's value")
+    ] = None
+    """The dimension of each value head."""
+    intermediate_size: Annotated[
+        int | None, bounded("training.model.intermediateSize", 1, 1048576, "omit it to use the preset's value")
+    ] = None
     """The intermediate dimension of a dense MLP."""
     moe_intermediate_size: Annotated[
-        int | None, bounded("training.model.moeIntermediateSize", 1, 1048576, "see presets")
+        int | None, bounded("training.model.moeIntermediateSize", 1, 1048576, "omit it to use the preset's value")
     ] = None
     """The intermediate dimension of each expert."""
-    n_routed_experts: Annotated[int | None, bounded("training.model.nRoutedExperts", 2, 4096, "see presets")] = None
+    n_routed_experts: Annotated[
+        int | None, bounded("training.model.nRoutedExperts", 2, 4096, "omit it to use the preset's value")
+    ] = None
     """The number of experts per MoE layer that the router chooses from."""
-    n_shared_experts: Annotated[int | None, bounded("training.model.nSharedExperts", 1, 64, "see presets")] = None
+    n_shared_experts: Annotated[
+        int | None, bounded("training.model.nSharedExperts", 1, 64, "omit it to use the preset's value")
+    ] = None
     """The number of experts per MoE layer that process every token."""
-    num_experts_per_tok: Annotated[int | None, bounded("training.model.numExpertsPerTok", 1, 64, "see presets")] = None
+    num_experts_per_tok: Annotated[
+        int | None, bounded("training.model.numExpertsPerTok", 1, 64, "omit it to use the preset's value")
+    ] = None
     """The number of routed experts that are selected for each token."""
-    n_group: Annotated[int | None, bounded("training.model.nGroup", 1, 256, "see presets")] = None
+    n_group: Annotated[int | None, bounded("training.model.nGroup", 1, 256, "omit it to use the preset's value")] = None
     """The number of groups that the routed experts are divided into."""
-    topk_group: Annotated[int | None, bounded("training.model.topkGroup", 1, 256, "see presets")] = None
+    topk_group: Annotated[
+        int | None, bounded("training.model.topkGroup", 1, 256, "omit it to use the preset's value")
+    ] = None
     """The number of expert groups that each token can be routed to."""
     scoring_func: ScoringFunc | None = None
     """The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert bias balances the load; see
     biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient balances it."""
     routed_scaling_factor: Annotated[
-        float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "see presets")
+        float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "omit it to use the preset's value")
     ] = None
     """The factor by which the output of the routed experts is scaled."""
     bias_update_rate: Annotated[float, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = 0.001

@@ -24,7 +24,7 @@ class Source(Schema):
 
     path: Annotated[str, folder("training.data.sources[].path")]
     """The directory or S3 URI of the dataset, in the same format as `training.data.path`."""
-    weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 lets a source rest")] = 1
+    weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 disables a source")] = 1
     """The relative sampling weight of this dataset in the mixture."""
 
 
@@ -47,7 +47,7 @@ class Data(Schema):
         json_schema_extra=rules(
             cel(
                 f"!has(self.sources) || self.path == '{TEXT_OF_THE_IMAGE}'",
-                "training.data.path has no effect beside sources; put it among them or remove it",
+                "training.data.path has no effect when sources is set; move it into sources or remove it",
             ),
             cel(
                 "!has(self.sources) || self.sources.exists(s, s.weight > 0)",
@@ -87,7 +87,7 @@ class Evaluation(Schema):
 
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
-    batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is enough for a curve")] = 4
+    batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
     """The number of batches per evaluation. A batch has microBatchSize samples per rank, or gradientAccumulation samples
     if microBatchSize is `auto`."""
 
@@ -96,9 +96,9 @@ class Profile(Schema):
     """Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use is logged, and a Chrome
     trace is uploaded to `evidence/profiles/` under the run's S3 prefix. Profiled steps are slower."""
 
-    from_step: Annotated[int, bounded("training.profile.fromStep", 1, 10**9, "10 is past the warm-up")]
+    from_step: Annotated[int, bounded("training.profile.fromStep", 1, 10**9, "10 skips the slow first steps")]
     """The first optimizer step to profile."""
-    steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 are enough to see what repeats")] = 2
+    steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 is usually enough")] = 2
     """The number of optimizer steps to profile."""
 
 
@@ -119,7 +119,7 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
 
 
 EXPERTS_NEED_STAGE_3 = (
-    "training.expertParallel needs ZeRO stage 3: below it, every rank keeps all weights; set"
+    "training.expertParallel needs ZeRO stage 3: lower stages keep all weights on every rank; set"
     " training.deepspeed.zero_optimization.stage to 3, or expertParallel to 1"
 )
 
@@ -171,7 +171,7 @@ class Training(Schema):
             cel(
                 "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap)"
                 " || (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)",
-                "training.linearPrecision.bf16 is for precision fp8; set that, or remove the list",
+                "training.linearPrecision.bf16 requires precision fp8; set that, or remove the list",
             ),
             cel(
                 "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
@@ -181,7 +181,7 @@ class Training(Schema):
             cel(
                 f"self.expertParallel <= 1 || (!has(self.model.config) &&"
                 f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
-                "training.expertParallel must divide the routed experts of a DeepSeek preset, and is 1 with model.config;"
+                "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
                 " lower it",
             ),
             cel(
@@ -211,12 +211,18 @@ class Training(Schema):
     micro_batch_size: Annotated[
         int | Literal["auto"],
         BeforeValidator(_number_or_auto),
-        _bounded_or_auto("training.microBatchSize", 1, 65536, "lower it if memory is short"),
+        _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
     gradientAccumulation samples per optimizer step, in the largest micro-batches that fit in memory."""
     rank_weights: Annotated[
-        tuple[Annotated[int, bounded("training.rankWeights[]", 1, 1000, "2 beside 1 is twice as fast")], ...] | None,
+        tuple[
+            Annotated[
+                int, bounded("training.rankWeights[]", 1, 1000, "a rank with twice the weight gets twice the samples")
+            ],
+            ...,
+        ]
+        | None,
         Field(min_length=1, max_length=4096),
     ] = None
     """The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step are split in this
@@ -226,7 +232,7 @@ class Training(Schema):
     """If true, rankWeights are measured each time the ranks start. The last digits of the loss can then differ between
     attempts."""
     gradient_accumulation: Annotated[
-        int | None, bounded("training.gradientAccumulation", 1, 65536, "1 means every micro-step updates")
+        int | None, bounded("training.gradientAccumulation", 1, 65536, "1 disables gradient accumulation")
     ] = None
     """The number of micro-steps per optimizer step. Defaults to 1, or to 8 if accumulation.mode is ByStep."""
     accumulation: Accumulation = Accumulation()
@@ -251,13 +257,16 @@ class Training(Schema):
         ),
     ] = None
     expert_parallel: Annotated[
-        int, bounded("training.expertParallel", 1, 4096, "8 is common; it must divide ranks and experts")
+        int,
+        bounded(
+            "training.expertParallel", 1, 4096, "8 is common; it must divide the world size and the number of experts"
+        ),
     ] = 1
     """The expert-parallel size: the experts of each layer are split across this many ranks, and tokens are sent to their
     experts. With 1, every rank gathers all experts of a layer, which is faster for small models. Checkpoints are
     compatible with any value."""
     guards: Guards = Guards()
-    seed: Annotated[int, bounded("training.seed", 0, 2**31 - 1, "any integer will do")] = 42
+    seed: Annotated[int, bounded("training.seed", 0, 2**31 - 1, "42 is the default")] = 42
     """The random seed for weight initialization and data order."""
     deterministic: bool = False
     """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN

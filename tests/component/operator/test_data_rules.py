@@ -28,9 +28,9 @@ def job(training: Json, **spec: Any) -> Json:
 @pytest.mark.parametrize(
     ("training", "sentence"),
     [
-        ({"data": {"path": "s3://tokens/web"}}, "cache is needed for training.data in S3"),
-        ({"data": {"sources": [CODE, WEB]}}, "cache is needed for training.data in S3"),
-        ({"data": {"path": "/elsewhere", "sources": [CODE]}}, "training.data.path has no effect beside sources"),
+        ({"data": {"path": "s3://tokens/web"}}, "cache is required for training.data in S3"),
+        ({"data": {"sources": [CODE, WEB]}}, "cache is required for training.data in S3"),
+        ({"data": {"path": "/elsewhere", "sources": [CODE]}}, "training.data.path has no effect when sources is set"),
         ({"data": {"sources": [{**CODE, "weight": 0}]}}, "training.data.sources needs a weight above 0"),
         ({"rankWeights": [1, 2, 3]}, "training.rankWeights must have a number for each rank"),
         ({"rankWeights": [1, 2], "autoRankWeights": True}, "training.rankWeights has no effect with autoRankWeights"),
@@ -52,5 +52,5 @@ def test_weights_alone_may_change_and_only_while_suspended(api: ApiServer) -> No
     status = ["patch", "dsj", "data-rules", "--subresource=status", "--type=merge", "-p"]
     assert api.run(*status, '{"status": {"state": "Suspended"}}').returncode == 0
     assert changed({**WEB, "weight": 5}, CODE) == ""
-    assert "training.data can not be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)
+    assert "training.data cannot be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)
     api.kubectl("delete", "dsj", "data-rules")

@@ -81,7 +81,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ),
         (
             {"accumulation": {"stages": [{"fromStep": 9, "factor": 2}, {"fromStep": 8, "factor": 3}]}},
-            "training.accumulation.stages must stand in the order of fromStep; sort them",
+            "training.accumulation.stages must be sorted by fromStep; sort them",
         ),
         (
             {"accumulation": {"stages": [{"fromStep": 0, "factor": 2}]}},
@@ -122,7 +122,10 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             },
             "training.accumulation.prometheus.url must begin with http:// or https://; write for example",
         ),
-        ({"accumulation": {"mode": "Dynamic"}}, "training.accumulation.prometheus and mode Dynamic need each other"),
+        (
+            {"accumulation": {"mode": "Dynamic"}},
+            "training.accumulation.prometheus and mode Dynamic must be used together",
+        ),
         (
             {"deepspeed": {}, "deepspeedConfigMap": {"name": "x"}},
             "training.deepspeed and deepspeedConfigMap must not both be given; remove one",
@@ -157,7 +160,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "training.microBatchSize auto divides the samples of a step, whose number must be fixed",
         ),
         ({"profile": {"fromStep": 101}}, "training.profile.fromStep must not exceed steps; lower it"),
-        ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 is for precision fp8; set that"),
+        ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 requires precision fp8; set that"),
         (
             {"data": {"path": "HuggingFaceFW/fineweb"}},
             "training.data.path must be a folder in the pod, as /data/x, or in S3",
@@ -218,9 +221,9 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
     [
         (
             {"accelerator": "custom"},
-            "customAccelerator describes accelerator: custom, and no other; give both or neither",
+            "customAccelerator and accelerator: custom must be used together; give both or neither",
         ),
-        ({"customAccelerator": CUSTOM}, "customAccelerator describes accelerator: custom, and no other"),
+        ({"customAccelerator": CUSTOM}, "customAccelerator and accelerator: custom must be used together"),
         (
             {"accelerator": "custom", "customAccelerator": CUSTOM | {"resource": "npu"}},
             "customAccelerator.resource must be an extended resource",

@@ -351,7 +351,7 @@ def test_a_job_that_is_over_is_not_changed(monkeypatch: pytest.MonkeyPatch, tmp_
     cause = {"field": "spec", "message": "Invalid value: nodes may change only while the job is suspended"}
     refusal = {"kind": "Status", "code": 422, "reason": "Invalid", "message": "no", "details": {"causes": [cause]}}
     for state, words in (
-        ("Complete", "tiny is over (Complete) and can not be changed"),
+        ("Complete", "tiny is over (Complete) and cannot be changed"),
         ("Running", "may change only"),
     ):
         api = Api({f"PATCH {TINY}": (422, refusal), f"GET {TINY}": (200, {"status": {"state": state}})})

@@ -85,7 +85,7 @@ def test_what_a_job_reads_is_applied_first() -> None:
 @pytest.mark.parametrize(
     ("content", "sentence"),
     [
-        ("a: 1\nb: [", "f line 2 is no YAML"),
+        ("a: 1\nb: [", "f line 2 is not valid YAML"),
         ("- 1", "f holds a document that is no Kubernetes object"),
         (text(SECRET), "f holds no DeepSeekJob; `kubectl apply -f f` applies other things"),
         (text(JOB, {**SECRET, "kind": "Pod"}), "apply the Pod with kubectl"),
@@ -106,8 +106,8 @@ def test_what_a_job_reads_is_applied_first() -> None:
             text(changed(alerts=[{"receiver": "x", True: ["Failed"]}])),
             "spec.alerts[0] has a key that YAML reads as true",
         ),
-        ("a: 1\nspec: {{ name }}", "f line 2 is no YAML: found unhashable key"),
-        ("a: 1\nspec: {}\nspec: {}", "f line 3 is no YAML: spec is there twice; join the two"),
+        ("a: 1\nspec: {{ name }}", "f line 2 is not valid YAML: found unhashable key"),
+        ("a: 1\nspec: {}\nspec: {}", "f line 3 is not valid YAML: spec is a duplicate key; merge the two entries"),
         (text(changed(cache=True)), "f: spec.cache is True: it has fields of its own; see docs/api.md"),
         (text(changed(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it is a text; write "5"'),
         (text(changed(accelerator="tpu")), "spec.accelerator is 'tpu': input should be 'nvidia', 'ascend'"),

@@ -20,7 +20,7 @@ class Rdma(Schema):
         json_schema_extra=rules(
             cel(
                 "!has(self.mode) || self.mode == 'None' || has(self.resourceName)",
-                "network.rdma.resourceName is needed with mode SharedDevice; name the device plugin's resource,"
+                "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,"
                 " for example rdma/hca_shared_devices_a",
             ),
             cel(
@@ -88,7 +88,7 @@ class Cache(Schema):
         json_schema_extra=rules(
             cel(
                 "self.medium != 'HostPath' || has(self.path)",
-                "cache.path is needed with medium HostPath; name the folder of the NVMe disk on the node",
+                "cache.path is required with medium HostPath; set it to a directory on the node's local disk",
             ),
             cel(
                 "self.medium != 'EmptyDir' || !has(self.path)",
@@ -96,7 +96,7 @@ class Cache(Schema):
             ),
             cel(
                 "self.medium != 'HostPath' || !has(self.size)",
-                "cache.size has no effect with medium HostPath: a host folder has no limit; remove it",
+                "cache.size has no effect with medium HostPath: a hostPath volume has no size limit; remove it",
             ),
         )
     )

@@ -56,11 +56,11 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     "x-kubernetes-validations": [
         cel(
             "!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID",
-            "podTemplate.spec.hostPID must not be true: the agent must be process 1 of its pod; remove it",
+            "podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it",
         ),
         cel(
             "!has(self.spec) || !has(self.spec.shareProcessNamespace) || !self.spec.shareProcessNamespace",
-            "podTemplate.spec.shareProcessNamespace must not be true: the agent must be process 1; remove it",
+            "podTemplate.spec.shareProcessNamespace must not be true: the agent must be PID 1; remove it",
         ),
         cel(
             "!has(self.spec) || !has(self.spec.restartPolicy)",
@@ -69,7 +69,7 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
         cel(
             "!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) ||"
             f" c.env.all(e, !(e.name in [{_PROTOCOL_NAMES}])))",
-            "podTemplate.spec.containers[].env must not set a name that the operator owns"
+            "podTemplate.spec.containers[].env must not set a variable that the operator reserves"
             f" ({', '.join(PROTOCOL_ENV)}); remove it",
         ),
         cel(

@@ -20,7 +20,7 @@ def test_fork_steps_never_increase_toward_older_attempts() -> None:
 
 def test_checkpoints_after_a_fork_are_excluded() -> None:
     assert is_on_lineage(checkpoint(10, 1), 5, CHAIN)
-    assert not is_on_lineage(checkpoint(15, 1), 5, CHAIN), "attempt 3 went back to 10"
+    assert not is_on_lineage(checkpoint(15, 1), 5, CHAIN), "attempt 3 rolled back to step 10"
     assert not is_on_lineage(checkpoint(11, 2), 5, CHAIN)
     assert not is_on_lineage(checkpoint(4, 4), 5, CHAIN), "an attempt that is not on the chain"
 
