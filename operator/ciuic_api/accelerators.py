@@ -60,12 +60,12 @@ CUSTOM = "custom"
 """The value of `spec.accelerator` for jobs that define their own vendor settings."""
 
 
-def row_of(text: str) -> Vendor:
+def parse_vendor(text: str) -> Vendor:
     """Return the accelerator settings for a built-in vendor name or a JSON definition. Raises KeyError for an unknown
     name."""
     return msgspec.json.decode(text, type=Vendor) if text.startswith("{") else VENDORS[text]
 
 
-def text_of(vendor: Vendor) -> str:
+def serialize_vendor(vendor: Vendor) -> str:
     """Serialize custom accelerator settings to JSON, to pass them to agents and ranks."""
     return msgspec.json.encode(vendor).decode()

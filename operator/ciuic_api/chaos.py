@@ -38,6 +38,6 @@ class Chaos(enum.StrEnum):
     """The rank's pod is evicted, as when its node is drained."""
 
     @property
-    def of_pod(self) -> bool:
+    def targets_pod(self) -> bool:
         """Whether this fault targets the whole pod instead of one rank process."""
         return self in (Chaos.DELETE_POD, Chaos.EVICT_POD)

@@ -9,7 +9,7 @@ class Remedy(enum.StrEnum):
     REBOOT = "reboot the node"
 
 
-DRIVER_WANTS: Mapping[int, Remedy] = {
+REQUIRED_REMEDIES: Mapping[int, Remedy] = {
     1: Remedy.RESET,
     2: Remedy.REBOOT,
     3: Remedy.RESET,
@@ -17,5 +17,5 @@ DRIVER_WANTS: Mapping[int, Remedy] = {
     7: Remedy.REBOOT,
 }
 """Maps NVML recovery action codes to the repair that is required before a new process can use the GPU."""
-RESET_SOON = 4
+DRAIN_AND_RESET = 4
 """The NVML recovery action code for a GPU that is degraded until its next reset. Running processes can continue."""

@@ -11,7 +11,7 @@ ANNOTATION_CHAOS = "ciuic.io/chaos"
 """A pod annotation that is set to `allowed` if fault injection is enabled."""
 ANNOTATION_AVOID = "ciuic.io/avoid-nodes"
 """A job annotation with a comma-separated list of nodes on which new pods must not run."""
-ANNOTATION_HUB = "ciuic.io/agent-server"
+ANNOTATION_AGENT_SERVER = "ciuic.io/agent-server"
 """A pod annotation with the URL and CA fingerprint of the operator that the pod's agent connects to."""
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
@@ -21,7 +21,7 @@ LABEL_JOB_UID = "ciuic.io/job-uid"
 LABEL_SLOT = "ciuic.io/slot"
 LABEL_INCARNATION = "ciuic.io/incarnation"
 
-RECORD = re.compile(r'\{"kind": "[a-z-]+", "time": ')
+JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 """Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""
 
 CONTAINER = "trainer"
@@ -36,7 +36,7 @@ MAX_JOB_NAME = 50
 """The maximum length of a job name. The pod name `<job>-spare-<incarnation>` must fit in a 63-character DNS label with a
 6-digit incarnation."""
 
-PROTOCOL_ENV = (
+RESERVED_ENV = (
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
@@ -52,7 +52,7 @@ PROTOCOL_ENV = (
 """The environment variables that the operator and the agent reserve. A podTemplate that sets one is rejected."""
 
 
-def node_names(text: str) -> tuple[str, ...]:
+def parse_node_names(text: str) -> tuple[str, ...]:
     """Split a comma-separated list of node names and remove duplicates. The names are not validated."""
     return tuple(dict.fromkeys(name for part in text.split(",") if (name := part.strip())))
 
@@ -61,7 +61,7 @@ def slot_label(slot: int) -> str:
     return "spare" if slot == SPARE else str(slot)
 
 
-def slot_of(label: str | None) -> int:
+def parse_slot_label(label: str | None) -> int:
     if label == slot_label(SPARE):
         return SPARE
     return int(label) if label is not None and label.isdecimal() else NO_SLOT

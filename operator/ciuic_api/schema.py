@@ -50,11 +50,11 @@ def rules(*entries: dict[str, str]) -> dict[str, Any]:
 def bounded(field: str, low: int | float, high: int | float, remedy: str) -> Any:
     """Declare a numeric field with an inclusive range. A CEL rule enforces it, so that the error can include a remedy."""
     message = f"{field} must be from {low} to {high}; {remedy}"
-    rule = cel(f"self >= {_literal(low)} && self <= {_literal(high)}", message)
+    rule = cel(f"self >= {_format_literal(low)} && self <= {_format_literal(high)}", message)
     return Field(json_schema_extra={"minimum": low, "maximum": high} | rules(rule))
 
 
-def folder(field: str) -> Any:
+def directory_field(field: str) -> Any:
     """Declare a field that must be an absolute directory path or an S3 URI."""
     message = (
         f"{field} must be a directory in the pod, such as /data/x, or an S3 URI, such as s3://bucket/x; copy the files to"
@@ -64,13 +64,13 @@ def folder(field: str) -> Any:
     return Field(min_length=1, max_length=1024, json_schema_extra=rules(rule))
 
 
-def out_of_bounds(value: Schema) -> Iterator[str]:
+def find_range_errors(value: Schema) -> Iterator[str]:
     """Yield an error for each out-of-range number in a model and its nested models, without using an API server."""
     for name, info in type(value).model_fields.items():
         field = getattr(value, name)
         extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
         if isinstance(field, Schema):
-            yield from out_of_bounds(field)
+            yield from find_range_errors(field)
         elif (
             isinstance(field, int | float) and "minimum" in extra and not extra["minimum"] <= field <= extra["maximum"]
         ):
@@ -80,11 +80,13 @@ def out_of_bounds(value: Schema) -> Iterator[str]:
 def without_nulls(value: Any) -> Any:
     """Remove keys with null values recursively, except in a model's `config`, where null is a meaningful value."""
     if isinstance(value, dict):
-        return {key: one if key == "config" else without_nulls(one) for key, one in value.items() if one is not None}
-    return [without_nulls(one) for one in value] if isinstance(value, list) else value
+        return {
+            key: item if key == "config" else without_nulls(item) for key, item in value.items() if item is not None
+        }
+    return [without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
-def _literal(number: int | float) -> str:
+def _format_literal(number: int | float) -> str:
     return str(number) if isinstance(number, int) else repr(float(number))
 
 

@@ -275,7 +275,7 @@ def chaos(
         raise CliError(f"{name} is over ({seen.state}); there is nothing to hurt")
     pod = pod_of(cluster.pods(job), seen, rank)
     where = f"rank {rank} (pod {pod['metadata']['name']}, node {pod['spec'].get('nodeName', 'none')})"
-    if what.of_pod:
+    if what.targets_pod:
         cluster.delete_pod(pod["metadata"]["name"], evict=what is Chaos.EVICT_POD)
     else:
         code, said = cluster.execute(pod["metadata"]["name"], (*IN_POD, what.value, str(rank)), ALL_SECONDS)

@@ -195,7 +195,7 @@ def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, taken: d
     between = [sum(steps[copied - EVERY_STEPS : copied]) for copied in range(EVERY_STEPS, STEPS, EVERY_STEPS)]
     (start,) = first.records("start")
     megabytes = first.records("checkpoint")[0]["bytes"] / 1e6
-    tokens = WORLD * body.samples_at_once() * body.micro_steps() * body.tokens_of_sample()
+    tokens = WORLD * body.get_micro_batch_size() * body.get_micro_steps() * body.get_sequence_length()
     return f"""## Checkpoints
 
 Made by `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}: {machine()}. Two ranks on this

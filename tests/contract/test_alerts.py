@@ -36,7 +36,7 @@ def test_documented_samples_are_valid() -> None:
     for sample in SAMPLES:
         for entry in sample.get("alerts", {}).get("receivers", ()):
             assert set(entry) <= set(RECEIVER) and entry["secretName"]
-            tried |= {one.type for one in receivers(json.dumps([entry]))}
+            tried |= {receiver.type for receiver in receivers(json.dumps([entry]))}
         for route in sample.get("spec", {}).get("alerts", ()):
             AlertRoute.model_validate(route)
     assert tried == set(ReceiverType)

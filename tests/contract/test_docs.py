@@ -26,7 +26,7 @@ SAMPLES = [
 BASE: dict[str, Any] = {"nodes": 2, "training": {"steps": 9}, "checkpoint": {"path": "s3://my-bucket/ckpts"}}
 
 
-def whole(sample: dict[str, Any]) -> dict[str, Any]:
+def complete_spec(sample: dict[str, Any]) -> dict[str, Any]:
     """Expand a partial YAML sample into a complete job spec."""
     spec = sample.get("spec", sample)
     if {"apiVersion", "command"} & {*sample, *spec}:
@@ -38,7 +38,7 @@ def whole(sample: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("page", "sample"), SAMPLES, ids=[f"{page}-{next(iter(sample))}" for page, sample in SAMPLES])
 def test_yaml_sample_is_valid(page: str, sample: dict[str, Any]) -> None:
-    JobSpec.model_validate(whole(sample))
+    JobSpec.model_validate(complete_spec(sample))
 
 
 def anchors(text: str) -> set[str]:
@@ -62,12 +62,12 @@ def test_relative_links_resolve(page: str) -> None:
 
 def test_documented_cli_options_exist() -> None:
     commands: dict[str, Any] = vars(typer.main.get_command(app))["commands"]
-    told = [line for text in TEXTS.values() for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
-    assert len(told) > 10
-    for line in told:
-        name, *words = line.split()
+    documented = [line for text in TEXTS.values() for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
+    assert len(documented) > 10
+    for line in documented:
+        name, *arguments = line.split()
         options = {option for parameter in commands[name].params for option in parameter.opts} | {"--help"}
-        assert {word for word in words if word.startswith("-")} <= options, line
+        assert {word for word in arguments if word.startswith("-")} <= options, line
 
 
 def test_documented_image_tags_match_the_chart_version() -> None:

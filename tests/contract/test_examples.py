@@ -22,7 +22,7 @@ DOCUMENTS: list[tuple[str, dict[str, Any]]] = [
 JOBS = [(name, document) for name, document in DOCUMENTS if document["kind"] == KIND]
 
 
-def spec_of(document: dict[str, Any]) -> JobSpec:
+def parse_spec(document: dict[str, Any]) -> JobSpec:
     """Parse a job's spec, copying the checkpoint path label into it as the webhook does."""
     path = document["metadata"].get("labels", {}).get(names.ANNOTATION_CHECKPOINT_PATH)
     spec = document["spec"]
@@ -32,8 +32,8 @@ def spec_of(document: dict[str, Any]) -> JobSpec:
 
 
 def example(file: str) -> JobSpec:
-    (found,) = [document for name, document in JOBS if name == file]
-    return spec_of(found)
+    (job,) = [document for name, document in JOBS if name == file]
+    return parse_spec(job)
 
 
 def test_expected_examples_exist() -> None:
@@ -46,7 +46,7 @@ def test_an_example_is_a_valid_job(file: str, document: dict[str, Any]) -> None:
     """Parsing also catches misspelled fields, because the models reject unknown fields."""
     assert document["apiVersion"] == API_VERSION
     assert len(document["metadata"]["name"]) <= names.MAX_JOB_NAME
-    spec = spec_of(document)
+    spec = parse_spec(document)
     assert (spec.training is None) == (spec.command is not None)
     assert spec.training is None or (spec.checkpoint is not None and spec.checkpoint.path is not None)
 
@@ -59,7 +59,7 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
         uid="11111111-0000-0000-0000-000000000001",
         generation=1,
         created_at=datetime(2026, 11, 30, tzinfo=UTC),
-        spec=spec_of(document),
+        spec=parse_spec(document),
         status=JobStatus(),
         watchdog=True,
     )
@@ -70,8 +70,8 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
 
 
 def test_label_example_uses_the_articles_labels() -> None:
-    (found,) = [document for name, document in JOBS if name == "checkpoint-label.yaml"]
-    assert found["metadata"]["labels"] == {
+    (job,) = [document for name, document in JOBS if name == "checkpoint-label.yaml"]
+    assert job["metadata"]["labels"] == {
         "ciuic.io/watchdog": "true",
         "ciuic.io/checkpoint-path": "s3://my-bucket/deepseek-ckpts",
     }
@@ -83,7 +83,7 @@ def test_main_example_matches_the_article_configuration() -> None:
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.SHARED_DEVICE
     assert spec.memory.transparent_huge_pages is HugePages.NEVER
     assert spec.training is not None
-    assert 15.5e9 < spec.training.model.outline().parameters < 16.5e9
+    assert 15.5e9 < spec.training.model.dimensions().parameters < 16.5e9
 
 
 def test_tiny_example_references_the_example_secret() -> None:

@@ -14,7 +14,7 @@ from ciuic_api.codegen.crd import custom_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import FIXED, WHILE_SUSPENDED
+from ciuic_api.spec.mutability import IMMUTABLE, MUTABLE_WHILE_SUSPENDED
 from tests.support import ROOT
 
 SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
@@ -104,12 +104,12 @@ def walk(node: dict[str, Any], path: str) -> Any:
 
 
 def test_every_spec_field_has_a_description() -> None:
-    silent = [
+    undocumented = [
         path
         for path, node in walk(SCHEMA["properties"]["spec"], "spec")
         if "description" not in node and path != "spec" and "podTemplate" not in path and not path.endswith("[]")
     ]
-    assert silent == []
+    assert undocumented == []
 
 
 def test_every_string_list_and_map_has_a_maximum_size() -> None:
@@ -134,7 +134,7 @@ def test_each_message_names_field_and_remedy() -> None:
 
 def test_transition_rules_refer_to_existing_fields() -> None:
     """The API server rejects a CRD whose rules refer to a field that has been renamed."""
-    for dotted in (*FIXED, *WHILE_SUSPENDED):
+    for dotted in (*IMMUTABLE, *MUTABLE_WHILE_SUSPENDED):
         node = SCHEMA["properties"]["spec"]
         for name in dotted.split("."):
             assert name in node["properties"], dotted

@@ -15,7 +15,7 @@ DOCS = ROOT / "docs/metrics.md"
 FAILED = FailureRecord(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1)
 
 
-def exported() -> Metrics:
+def make_metrics() -> Metrics:
     """Return operator metrics that have at least one sample in every metric family."""
     metrics = Metrics()
     running = JobStatus(
@@ -46,23 +46,23 @@ def exported() -> Metrics:
     return metrics
 
 
-def rows() -> dict[str, tuple[str, frozenset[str], str]]:
+def read_documented_metrics() -> dict[str, tuple[str, frozenset[str], str]]:
     """Return the documented type, labels and help text of each metric, by name."""
-    found = {}
+    documented = {}
     for line in DOCS.read_text().splitlines():
         if line.startswith("| `deepseekjob_"):
             name, kind, labels, meaning = (cell.strip() for cell in line.strip("|").split("|"))
-            found[name.strip("`")] = (kind, frozenset(labels.replace("`", "").replace(",", "").split()), meaning)
-    return found
+            documented[name.strip("`")] = (kind, frozenset(labels.replace("`", "").replace(",", "").split()), meaning)
+    return documented
 
 
 def test_documented_metrics_match_exported_metrics() -> None:
     families = {}
-    for family in text_string_to_metric_families(exported().text().decode()):
+    for family in text_string_to_metric_families(make_metrics().text().decode()):
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         name = f"{family.name}_total" if family.type == "counter" else family.name
         families[name] = (family.type, frozenset(labels), family.documentation)
-    assert families == rows()
+    assert families == read_documented_metrics()
 
 
 def test_every_recovery_stage_is_documented() -> None:
@@ -75,34 +75,38 @@ def lines(metrics: Metrics) -> set[str]:
 
 
 def test_job_metrics_reflect_the_job_status() -> None:
-    found = lines(exported())
-    of = 'name="tiny",namespace="team"'
+    samples = lines(make_metrics())
+    labels = 'name="tiny",namespace="team"'
     assert {
-        f"deepseekjob_job_ettr_ratio{{{of}}} 0.973",
-        f"deepseekjob_job_ettr_last_hour_ratio{{{of}}} 0.9",
-        f"deepseekjob_job_lost_steps_total{{{of}}} 7.0",
-        f"deepseekjob_job_skipped_steps{{{of}}} 2.0",
-        f'deepseekjob_job_recovery_seconds{{{of},stage="kill"}} 1.0',
-        f"deepseekjob_job_rollbacks_total{{{of}}} 1.0",
-        f'deepseekjob_job_warning{{condition="StepsSkipped",{of}}} 1.0',
-        f'deepseekjob_job_restarts_total{{class="software",{of}}} 2.0',
-        f'deepseekjob_job_restarts_total{{class="disruption",{of}}} 1.0',
-        f"deepseekjob_job_mistaken_restarts_total{{{of}}} 1.0",
-    } <= found
-    assert sum(line.startswith("deepseekjob_job_warning{") for line in found) == 1, "only active warnings"
-    assert not any('stage="pods"' in line for line in found if line.startswith("deepseekjob_job")), "stage not finished"
-    assert not any(line.startswith('deepseekjob_job_ettr_ratio{name="other"') for line in found), "unknown is not zero"
+        f"deepseekjob_job_ettr_ratio{{{labels}}} 0.973",
+        f"deepseekjob_job_ettr_last_hour_ratio{{{labels}}} 0.9",
+        f"deepseekjob_job_lost_steps_total{{{labels}}} 7.0",
+        f"deepseekjob_job_skipped_steps{{{labels}}} 2.0",
+        f'deepseekjob_job_recovery_seconds{{{labels},stage="kill"}} 1.0',
+        f"deepseekjob_job_rollbacks_total{{{labels}}} 1.0",
+        f'deepseekjob_job_warning{{condition="StepsSkipped",{labels}}} 1.0',
+        f'deepseekjob_job_restarts_total{{class="software",{labels}}} 2.0',
+        f'deepseekjob_job_restarts_total{{class="disruption",{labels}}} 1.0',
+        f"deepseekjob_job_mistaken_restarts_total{{{labels}}} 1.0",
+    } <= samples
+    assert sum(line.startswith("deepseekjob_job_warning{") for line in samples) == 1, "only active warnings"
+    assert not any('stage="pods"' in line for line in samples if line.startswith("deepseekjob_job")), (
+        "stage not finished"
+    )
+    assert not any(line.startswith('deepseekjob_job_ettr_ratio{name="other"') for line in samples), (
+        "unknown is not zero"
+    )
 
 
 def test_recovery_is_counted_once_on_completion() -> None:
     metrics = Metrics()
-    under_way = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
+    recovering = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
     stages = Stages(detect=500, decide=0, kill=1000, pods=0, restore=250, start=4000, first_step=2000)
-    over = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
-    metrics.status_written(JobStatus(), under_way)
+    recovered = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
+    metrics.status_written(JobStatus(), recovering)
     assert 'deepseekjob_recovery_seconds_count{stage="all"} 0.0' in lines(metrics)
-    metrics.status_written(under_way, over)
-    metrics.status_written(over, over.model_copy(update={"step": 10}))
+    metrics.status_written(recovering, recovered)
+    metrics.status_written(recovered, recovered.model_copy(update={"step": 10}))
     assert {
         'deepseekjob_recovery_seconds_count{stage="all"} 1.0',
         'deepseekjob_recovery_seconds_sum{stage="all"} 7.75',

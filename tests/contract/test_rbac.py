@@ -12,7 +12,7 @@ DOCUMENTS = [d for d in yaml.safe_load_all((ROOT / "deploy/install.yaml").read_t
 OPERATOR = "deepseekjob"
 CA_SECRET = "deepseekjob-hub-ca"
 
-Right = tuple[str, str, str, str, tuple[str, ...]]
+Permission = tuple[str, str, str, str, tuple[str, ...]]
 """An RBAC permission, as (scope, API group, resource, verb, resource names)."""
 
 
@@ -22,18 +22,18 @@ def bound_roles() -> Iterable[tuple[str, dict[str, Any]]]:
         if not binding["kind"].endswith("RoleBinding"):
             continue
         assert binding["subjects"] == [{"kind": "ServiceAccount", "name": OPERATOR, "namespace": "deepseekjob-system"}]
-        where = binding["metadata"].get("namespace", "")
+        namespace = binding["metadata"].get("namespace", "")
         (role,) = [
             document
             for document in DOCUMENTS
             if document["kind"] == binding["roleRef"]["kind"]
             and document["metadata"]["name"] == binding["roleRef"]["name"]
-            and document["metadata"].get("namespace", "") == where
+            and document["metadata"].get("namespace", "") == namespace
         ]
-        yield {"": "cluster", "kube-system": "lease", "deepseekjob-system": "release"}[where], role
+        yield {"": "cluster", "kube-system": "lease", "deepseekjob-system": "release"}[namespace], role
 
 
-def granted() -> set[Right]:
+def granted() -> set[Permission]:
     return {
         (scope, group, resource, verb, tuple(rule.get("resourceNames", ())))
         for scope, role in bound_roles()
@@ -44,7 +44,7 @@ def granted() -> set[Right]:
     }
 
 
-def needed() -> set[Right]:
+def needed() -> set[Permission]:
     return {
         (
             rule.scope,

@@ -59,7 +59,7 @@ def test_what_transformers_loads_is_what_was_trained(
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, "--dtype=fp32"))
     log = _finished(kubectl, namespace)
-    parameters = Training(steps=1).model.outline().parameters
+    parameters = Training(steps=1).model.dimensions().parameters
     assert f"/models/tiny: checkpoint {STEPS}.a1, {parameters:,} parameters, " in log
     said = log.split("dtype torch.float32 loss ")[1].splitlines()
     assert float(said[0]) == pytest.approx(float(uninterrupted.status["progress"]["evalLoss"]), abs=2e-4)

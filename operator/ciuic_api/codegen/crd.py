@@ -16,7 +16,7 @@ from ciuic_api.spec.mutability import TRANSITIONS
 from ciuic_api.status.job import JobStatus
 
 INT_OR_STRING = "x-kubernetes-int-or-string"
-KEPT = ("type", "description", "default", "enum", "pattern", "required", "format")
+COPIED_KEYWORDS = ("type", "description", "default", "enum", "pattern", "required", "format")
 BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
 NUMERIC_BOUNDS = ("minimum", "maximum")
 """The numeric range keywords that are omitted from the CRD, where a CEL rule enforces the range with a more helpful
@@ -36,23 +36,25 @@ COLUMNS = (
 )
 
 
-def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
+def to_structural_schema(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
     """Convert a JSON schema node to a Kubernetes structural schema. `definitions` holds the schema's $defs."""
     if "$ref" in node:
         target = definitions[node["$ref"].rsplit("/", 1)[1]]
         node = {**target, **{key: value for key, value in node.items() if key != "$ref"}}
     if "anyOf" in node and INT_OR_STRING not in node:
         (chosen,) = [option for option in node["anyOf"] if option.get("type") != "null"]
-        node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "anyOf"}}
+        node = {**to_structural_schema(chosen, definitions), **{k: v for k, v in node.items() if k != "anyOf"}}
     if "allOf" in node:
         (chosen,) = node["allOf"]
-        node = {**structural(chosen, definitions), **{k: v for k, v in node.items() if k != "allOf"}}
-    result: dict[str, Any] = {key: node[key] for key in (*KEPT, *BOUNDS, *NUMERIC_BOUNDS, *EXTENSIONS) if key in node}
+        node = {**to_structural_schema(chosen, definitions), **{k: v for k, v in node.items() if k != "allOf"}}
+    result: dict[str, Any] = {
+        key: node[key] for key in (*COPIED_KEYWORDS, *BOUNDS, *NUMERIC_BOUNDS, *EXTENSIONS) if key in node
+    }
     if isinstance(default := result.get("default"), dict):
         # The API server fills an empty object with field defaults, but it validates the default against the CEL rules
         # first.
-        ruled = "x-kubernetes-validations" in result
-        result["default"] = {k: v for k, v in default.items() if v is not None} if ruled else {}
+        has_rules = "x-kubernetes-validations" in result
+        result["default"] = {k: v for k, v in default.items() if v is not None} if has_rules else {}
     if result.get("default", 0) is None:
         del result["default"]
     if isinstance(result.get("additionalProperties"), bool):
@@ -60,15 +62,17 @@ def structural(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, A
     if "description" in result:
         result["description"] = " ".join(result["description"].split())
     if "properties" in node:
-        result["properties"] = {name: structural(child, definitions) for name, child in node["properties"].items()}
+        result["properties"] = {
+            name: to_structural_schema(child, definitions) for name, child in node["properties"].items()
+        }
     if "items" in node:
-        result["items"] = structural(node["items"], definitions)
+        result["items"] = to_structural_schema(node["items"], definitions)
     return result
 
 
 def model_schema(model: type[JobSpec] | type[JobStatus]) -> dict[str, Any]:
     raw = model.model_json_schema(by_alias=True, mode="validation", schema_generator=GenerateJsonSchema)
-    return structural(raw, raw.get("$defs", {}))
+    return to_structural_schema(raw, raw.get("$defs", {}))
 
 
 def remove_keywords(node: dict[str, Any], *keywords: str) -> dict[str, Any]:

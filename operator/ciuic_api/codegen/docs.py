@@ -15,7 +15,7 @@ from ciuic_api.names import (
 from ciuic_api.reasons import Reason
 from ciuic_api.remediation import find_remediation
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import FIXED, WHILE_SUSPENDED
+from ciuic_api.spec.mutability import IMMUTABLE, MUTABLE_WHILE_SUSPENDED
 
 from .crd import INT_OR_STRING, custom_resource_definition, model_schema
 
@@ -43,20 +43,22 @@ def api_markdown() -> str:
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
         " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`.\n",
         "## metadata\n",
-        _metadata(),
+        _render_metadata(),
     ]
-    for path, node in _objects("spec", spec):
+    for path, node in _walk_objects("spec", spec):
         parts.append(f"## {path}\n")
         if path != "spec" and node.get("description"):
             parts.append(node["description"] + "\n")
-        parts.append(_table(("Field", "Type", "Default", "Limits", "Mutable", "Description"), _rows(path, node)))
+        parts.append(
+            _render_table(("Field", "Type", "Default", "Limits", "Mutable", "Description"), _build_rows(path, node))
+        )
         messages = [rule["message"] for rule in node.get("x-kubernetes-validations", ())]
         if messages:
-            parts.append("Validation errors:\n\n" + "".join(f"- {_sentence(message)}\n" for message in messages))
+            parts.append("Validation errors:\n\n" + "".join(f"- {_add_period(message)}\n" for message in messages))
     template = spec["properties"]["podTemplate"]
     parts.append("## spec.podTemplate\n")
     parts.append(template["description"] + "\n")
-    parts.append("".join(f"- {_sentence(rule['message'])}\n" for rule in template["x-kubernetes-validations"]))
+    parts.append("".join(f"- {_add_period(rule['message'])}\n" for rule in template["x-kubernetes-validations"]))
     parts.append("## status\n")
     parts.append("Only the operator writes the status. Do not edit it.\n")
     rows = [
@@ -65,31 +67,31 @@ def api_markdown() -> str:
             row.type,
             row.meaning,
         )
-        for path, node in _objects("status", status)
-        for row in _rows(path, node)
+        for path, node in _walk_objects("status", status)
+        for row in _build_rows(path, node)
     ]
-    parts.append(_table(("Field", "Type", "Description"), rows))
+    parts.append(_render_table(("Field", "Type", "Description"), rows))
     return "\n".join(parts)
 
 
 def reasons_markdown() -> str:
     """Render the Markdown reference of all status reasons and condition types."""
-    rows = [(f"`{reason.value}`", reason.meaning, _next(reason)) for reason in Reason]
+    rows = [(f"`{reason.value}`", reason.meaning, _format_next_step(reason)) for reason in Reason]
     return "\n".join(
         (
             GENERATED,
             "# Reasons\n",
             "Every decision of the operator has one of these reasons. It appears in `status.reason`, conditions, events, metrics"
             " and logs. The accompanying message names the affected pod, rank or field.\n",
-            _table(("Reason", "Description", "Next step"), rows),
+            _render_table(("Reason", "Description", "Next step"), rows),
             "\n## Conditions\n",
             "`status.conditions` follows the Kubernetes conventions for conditions.\n",
-            _table(("Condition", "Description"), [(f"`{kind}`", kind.meaning) for kind in ConditionKind]),
+            _render_table(("Condition", "Description"), [(f"`{kind}`", kind.meaning) for kind in ConditionKind]),
         )
     )
 
 
-def _next(reason: Reason) -> str:
+def _format_next_step(reason: Reason) -> str:
     """Format the suggested user action for a status reason. Return an empty string if no action is needed."""
     step = find_remediation(reason, "default", "NAME", "NODE")
     if step is None:
@@ -97,8 +99,8 @@ def _next(reason: Reason) -> str:
     return f"{step.prerequisite}, then `{step.command}`" if step.prerequisite else f"`{step.command}`"
 
 
-def _metadata() -> str:
-    return _table(
+def _render_metadata() -> str:
+    return _render_table(
         ("Key", "Kind", "Description"),
         (
             (
@@ -137,49 +139,49 @@ def _metadata() -> str:
     )
 
 
-def _objects(path: str, node: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+def _walk_objects(path: str, node: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each object in a schema with its dotted path, parents first. The pod template is documented separately."""
     yield path, node
     for name, child in node["properties"].items():
         if "properties" in child and name != "podTemplate":
-            yield from _objects(f"{path}.{name}", child)
+            yield from _walk_objects(f"{path}.{name}", child)
         elif "properties" in child.get("items", {}):
-            yield from _objects(f"{path}.{name}[]", child["items"])
+            yield from _walk_objects(f"{path}.{name}[]", child["items"])
 
 
-def _rows(path: str, node: dict[str, Any]) -> list[Row]:
+def _build_rows(path: str, node: dict[str, Any]) -> list[Row]:
     required = node.get("required", ())
     rows = []
     for name, child in node["properties"].items():
         dotted = f"{path}.{name}".removeprefix("spec.")
-        bounds, more = _bounds(child)
+        bounds, messages = _format_limits(child)
         meaning = child.get("description", "")
         rows.append(
             Row(
                 f"`{name}`",
-                _type(child),
-                "**required**" if name in required else _default(child),
+                _format_type(child),
+                "**required**" if name in required else _format_default(child),
                 bounds,
-                _changes(dotted),
-                " ".join(filter(None, (meaning, *map(_sentence, more)))),
+                _describe_mutability(dotted),
+                " ".join(filter(None, (meaning, *map(_add_period, messages)))),
             )
         )
     return rows
 
 
-def _type(node: dict[str, Any]) -> str:
+def _format_type(node: dict[str, Any]) -> str:
     if "enum" in node:
         return " or ".join(f"`{value}`" for value in node["enum"])
     if INT_OR_STRING in node:
         return "integer or string"
     if node["type"] == "array":
-        return f"list of {_type(node['items'])}"
+        return f"list of {_format_type(node['items'])}"
     if node["type"] == "string" and "pattern" in node:
         return "quantity"
     return str(node["type"])
 
 
-def _default(node: dict[str, Any]) -> str:
+def _format_default(node: dict[str, Any]) -> str:
     if "default" not in node:
         return ""
     if node["default"] == {}:
@@ -188,38 +190,38 @@ def _default(node: dict[str, Any]) -> str:
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _bounds(node: dict[str, Any]) -> tuple[str, list[str]]:
+def _format_limits(node: dict[str, Any]) -> tuple[str, list[str]]:
     """Return a field's formatted limits and its other validation messages. An object's messages are listed under its own
     table."""
-    bounds, more = [], []
+    bounds, messages = [], []
     if "minimum" in node and INT_OR_STRING not in node:
         bounds.append(f"{node['minimum']} to {node['maximum']}")
     elif "properties" not in node:
-        more = [rule["message"] for rule in node.get("x-kubernetes-validations", ())]
+        messages = [rule["message"] for rule in node.get("x-kubernetes-validations", ())]
     for low, high, unit in (("minLength", "maxLength", "characters"), ("minItems", "maxItems", "items")):
         if high in node and "enum" not in node:
             bounds.append(f"{node[low]} to {node[high]} {unit}" if low in node else f"up to {node[high]} {unit}")
-    return ", ".join(bounds), more
+    return ", ".join(bounds), messages
 
 
-def _changes(dotted: str) -> str:
+def _describe_mutability(dotted: str) -> str:
     def listed(fields: tuple[str, ...]) -> bool:
         return any(dotted == field or dotted.startswith(f"{field}.") for field in fields)
 
-    if listed(FIXED):
+    if listed(IMMUTABLE):
         return "never"
-    if listed(WHILE_SUSPENDED):
+    if listed(MUTABLE_WHILE_SUSPENDED):
         return "suspended"
-    if any(field.startswith(f"{dotted}.") for field in (*FIXED, *WHILE_SUSPENDED)):
+    if any(field.startswith(f"{dotted}.") for field in (*IMMUTABLE, *MUTABLE_WHILE_SUSPENDED)):
         return "see its table"
     return "any time"
 
 
-def _sentence(message: str) -> str:
+def _add_period(message: str) -> str:
     return message if message.endswith(".") else f"{message}."
 
 
-def _table(head: tuple[str, ...], rows: Any) -> str:
+def _render_table(head: tuple[str, ...], rows: Any) -> str:
     def line(cells: tuple[str, ...]) -> str:
         return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"
 

@@ -68,5 +68,5 @@ class AlertRoute(Schema):
     when: Annotated[tuple[AlertKind, ...] | None, Field(min_length=1, max_length=len(AlertKind))] = None
     """The kinds of alerts to send to this receiver. Defaults to all kinds."""
 
-    def wants(self, kind: AlertKind) -> bool:
+    def accepts(self, kind: AlertKind) -> bool:
         return self.when is None or kind in self.when

@@ -7,7 +7,7 @@ from pydantic import ConfigDict, Field
 
 from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
 
-IN_S3 = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
+S3_URI_PATTERN = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
 
 
 class Resume(enum.StrEnum):
@@ -51,7 +51,7 @@ class MemoryTier(Schema):
     with `peers`. Required with `command`."""
 
 
-class Keep(Schema):
+class RetentionPolicy(Schema):
     """The retention policy for checkpoints in S3."""
 
     last: Annotated[int, bounded("checkpoint.keep.last", 2, 1000, "the newest two are always kept")] = 3
@@ -85,7 +85,7 @@ class Checkpoint(Schema):
             max_length=1024,
             json_schema_extra=rules(
                 cel(
-                    f"self.matches('^{IN_S3}$')",
+                    f"self.matches('^{S3_URI_PATTERN}$')",
                     "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
                     " write for example s3://my-bucket/deepseek-ckpts",
                 )
@@ -121,4 +121,4 @@ class Checkpoint(Schema):
     every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
     """The number of optimizer steps between checkpoints in S3."""
     memory: MemoryTier = MemoryTier()
-    keep: Keep = Keep()
+    keep: RetentionPolicy = RetentionPolicy()

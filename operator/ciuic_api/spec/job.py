@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 from pydantic import ConfigDict, Field
 
-from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, text_of
+from ciuic_api.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic_api.schema import Schema, bounded, cel, rules
 from ciuic_api.spec.pod.settings import Cache, Memory, Network
 from ciuic_api.spec.pod.template import POD_TEMPLATE_SCHEMA
@@ -53,12 +53,12 @@ class CustomAccelerator(Schema):
     """A Python module in the image that is imported to register the device with torch."""
 
     def vendor(self) -> Vendor:
-        own = ((f"{self.environment_prefix}_SOCKET_IFNAME", ""),) if self.environment_prefix else ()
+        vendor_env = ((f"{self.environment_prefix}_SOCKET_IFNAME", ""),) if self.environment_prefix else ()
         return Vendor(
             resource=self.resource,
             backend=self.backend,
             device=self.device,
-            interface_env=(*own, ("GLOO_SOCKET_IFNAME", "")),
+            interface_env=(*vendor_env, ("GLOO_SOCKET_IFNAME", "")),
             plugin=self.plugin,
         )
 
@@ -183,9 +183,9 @@ class JobSpec(Schema):
         return self.custom_accelerator.vendor() if self.custom_accelerator else VENDORS[self.accelerator]
 
     @property
-    def accelerator_text(self) -> str:
+    def serialized_accelerator(self) -> str:
         """The accelerator as it is passed to agents and ranks: a built-in vendor name, or JSON for a custom accelerator."""
-        return text_of(self.vendor) if self.custom_accelerator else str(self.accelerator)
+        return serialize_vendor(self.vendor) if self.custom_accelerator else str(self.accelerator)
 
 
 assert {*VENDORS, CUSTOM} == set(Accelerator), "every accelerator needs an entry in VENDORS"

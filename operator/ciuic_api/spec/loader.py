@@ -9,7 +9,7 @@ _TAG = "tag:yaml.org,2002:"
 _TIME = re.compile(r"[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?$")
 
 
-class _Yaml(yaml.SafeLoader):
+class _KubectlLoader(yaml.SafeLoader):
     """A YAML loader that follows kubectl where it differs from PyYAML.
 
     It reads 4e-4 as a float, 1e5 as an integer, and 2026-12-17 and 12:30 as strings. It rejects duplicate keys, because
@@ -29,24 +29,26 @@ class _Yaml(yaml.SafeLoader):
             seen.add((key.tag, key.value))
         return node
 
-    def number(self, node: yaml.ScalarNode) -> float | int:
+    def construct_number(self, node: yaml.ScalarNode) -> float | int:
         number = float(self.construct_yaml_float(node))
         return int(number) if "e" in node.value.lower() and number.is_integer() else number
 
 
-_Yaml.yaml_implicit_resolvers = {
+_KubectlLoader.yaml_implicit_resolvers = {
     first: [(f"{_TAG}str", _TIME), *((tag, rule) for tag, rule in resolvers if tag != f"{_TAG}timestamp")]
-    for first, resolvers in _Yaml.yaml_implicit_resolvers.items()
+    for first, resolvers in _KubectlLoader.yaml_implicit_resolvers.items()
 }
-_Yaml.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?(\.\d+|\d+(\.\d*)?)[eE][-+]?\d+$"), list("-+.0123456789"))
-_Yaml.add_constructor(f"{_TAG}float", _Yaml.number)
+_KubectlLoader.add_implicit_resolver(
+    f"{_TAG}float", re.compile(r"[-+]?(\.\d+|\d+(\.\d*)?)[eE][-+]?\d+$"), list("-+.0123456789")
+)
+_KubectlLoader.add_constructor(f"{_TAG}float", _KubectlLoader.construct_number)
 
 
-def documents(text: str) -> list[Any]:
+def load_documents(text: str) -> list[Any]:
     """Parse all non-empty YAML documents in a string. Raises ValueError with the line number if the YAML is invalid."""
     try:
-        return [document for document in yaml.load_all(text, _Yaml) if document is not None]
+        return [document for document in yaml.load_all(text, _KubectlLoader) if document is not None]
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        where = f"line {mark.line + 1} " if mark else ""
-        raise ValueError(f"{where}is not valid YAML: {getattr(error, 'problem', None) or error}") from error
+        location = f"line {mark.line + 1} " if mark else ""
+        raise ValueError(f"{location}is not valid YAML: {getattr(error, 'problem', None) or error}") from error

@@ -12,7 +12,7 @@ from ciuic_api.schema import Schema, bounded, cel, rules
 
 from .patterns import find_pattern_error
 
-MOST = 16
+MAX_LOG_RULES = 16
 
 
 class LogAction(enum.StrEnum):
@@ -21,11 +21,11 @@ class LogAction(enum.StrEnum):
     NOTIFY = "Notify"
 
 
-def _seconds(name: str) -> Any:
+def _seconds_field(name: str) -> Any:
     return bounded(f"watchdog.logRules[].{name}", 1, 10**7, "600 is ten minutes")
 
 
-def _expression(name: str) -> Any:
+def _pattern_field(name: str) -> Any:
     """Declare a regular expression field. Its CEL rule compiles the value, so invalid patterns are rejected on apply."""
     message = f"watchdog.logRules[].{name} must be a regular expression in RE2 syntax; for example, use ^step [0-9]+"
     rule = cel("''.matches(self) || !''.matches(self)", message)
@@ -48,20 +48,20 @@ class LogRule(Schema):
 
     name: Annotated[str, Field(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
     """The name that identifies the log rule in status messages and alerts."""
-    pattern: Annotated[str, _expression("pattern")]
+    pattern: Annotated[str, _pattern_field("pattern")]
     """A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has no lookaround or backreferences."""
     action: LogAction = LogAction.RESTART
     """The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails the job; use it for errors
     that a restart cannot fix. `Notify` only sets a condition and records an event."""
-    expect_within_seconds: Annotated[int | None, _seconds("expectWithinSeconds")] = None
+    expect_within_seconds: Annotated[int | None, _seconds_field("expectWithinSeconds")] = None
     """At least one rank must print a matching line within this many seconds after the ranks start."""
-    recur_every_seconds: Annotated[int | None, _seconds("recurEverySeconds")] = None
+    recur_every_seconds: Annotated[int | None, _seconds_field("recurEverySeconds")] = None
     """After each matching line, any rank must print another one within this many seconds."""
-    stop_pattern: Annotated[str | None, _expression("stopPattern")] = None
+    stop_pattern: Annotated[str | None, _pattern_field("stopPattern")] = None
     """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export begins."""
 
     @property
-    def mistake(self) -> str | None:
+    def pattern_error(self) -> str | None:
         """The error message if a pattern of this rule does not compile, otherwise None."""
         for field, pattern in (("pattern", self.pattern), ("stopPattern", self.stop_pattern)):
             if pattern is not None and (error := find_pattern_error(pattern)):
@@ -69,12 +69,12 @@ class LogRule(Schema):
         return None
 
     @property
-    def waits(self) -> bool:
+    def expects_line(self) -> bool:
         """Whether the rule triggers on a missing log line instead of a matching one."""
         return self.expect_within_seconds is not None or self.recur_every_seconds is not None
 
 
-SHIPPED = (
+BUILTIN_RULES = (
     LogRule(
         name="cuda-fatal",
         pattern=r"CUDA error: (an illegal memory access|uncorrectable ECC error|unspecified launch failure|misaligned address)"

@@ -1,7 +1,7 @@
 """CEL transition rules that define which fields of an existing job can change, and when."""
 
 from ciuic_api.schema import cel
-from ciuic_api.training.spec import FIXED_FIELDS, Training
+from ciuic_api.training.spec import IMMUTABLE_FIELDS, Training
 
 _HAS_NO_PODS = (
     "has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended'"
@@ -10,14 +10,14 @@ _HAS_NO_PODS = (
 """A rejected job has no pods, like a suspended one, so the user can correct it and apply it again."""
 
 
-def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
+def _build_immutability_rule(dotted: str, while_suspended: bool = False) -> dict[str, str]:
     """Build a CEL rule that forbids changing a field. It is evaluated at the root, so it also catches adding or removing
     the field."""
-    owner = dotted.rpartition(".")[0]
+    parent = dotted.rpartition(".")[0]
     present = {}
     for side in ("self", "oldSelf"):
         has = f"has({side}.spec.{dotted})"
-        present[side] = f"(has({side}.spec.{owner}) && {has})" if owner else has
+        present[side] = f"(has({side}.spec.{parent}) && {has})" if parent else has
     rule = (
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
@@ -29,25 +29,25 @@ def _unchanged(dotted: str, while_suspended: bool = False) -> dict[str, str]:
             " or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)"
         )
     else:
-        message = f"{dotted} cannot be changed; delete the job and apply it again {_afterwards(dotted)}"
+        message = f"{dotted} cannot be changed; delete the job and apply it again {_describe_resume(dotted)}"
     return cel(rule, message, field_path=".spec")
 
 
-def _same_data() -> dict[str, str]:
+def _build_data_path_rule() -> dict[str, str]:
     """Build a CEL rule that forbids changing the data paths, but allows changing the weights of data sources."""
     paths = [
         f"(!has({side}.spec.training) ? [] : has({side}.spec.training.data.sources)"
         f" ? {side}.spec.training.data.sources.map(s, s.path) : [{side}.spec.training.data.path])"
         for side in ("self", "oldSelf")
     ]
-    message = f"training.data cannot be changed; delete the job and apply it again {_afterwards(DATA)}"
+    message = f"training.data cannot be changed; delete the job and apply it again {_describe_resume(DATA_PATH_FIELD)}"
     return cel(" == ".join(paths), message, field_path=".spec")
 
 
-def _afterwards(dotted: str) -> str:
-    if dotted == DATA:
+def _describe_resume(dotted: str) -> str:
+    if dotted == DATA_PATH_FIELD:
         return "with another checkpoint.run, unless the same data has only moved"
-    if dotted in NOT_RESUMED:
+    if dotted in COMPATIBILITY_FIELDS:
         return (
             "with another checkpoint.run: existing checkpoints require the same model, data, sequence length and seed"
         )
@@ -56,23 +56,23 @@ def _afterwards(dotted: str) -> str:
     return "(it resumes from its checkpoints)"
 
 
-DATA = "training.data.path"
-NOT_RESUMED = tuple(f"training.{name}" for name in FIXED_FIELDS)
+DATA_PATH_FIELD = "training.data.path"
+COMPATIBILITY_FIELDS = tuple(f"training.{name}" for name in IMMUTABLE_FIELDS)
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
-FIXED = (
+IMMUTABLE = (
     *("nodes", "ranksPerNode", "accelerator", "customAccelerator", "command", "prefork", "network", "memory", "cache"),
-    *(DATA, *(f"training.{name}" for name in FIXED_FIELDS)),
+    *(DATA_PATH_FIELD, *(f"training.{name}" for name in IMMUTABLE_FIELDS)),
     *(f"checkpoint.{name}" for name in ("path", "run", "resume", "secretName", "s3", "memory")),
 )
 """The fields that cannot change after a job is created."""
 
-WHILE_SUSPENDED = (
+MUTABLE_WHILE_SUSPENDED = (
     *("image", "podTemplate", "checkpoint.everySteps"),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()
-        if (name := info.alias or field) not in FIXED_FIELDS
+        if (name := info.alias or field) not in IMMUTABLE_FIELDS
     ),
 )
 """The fields that can change only while the job is suspended. Fields that are neither listed here nor immutable can
@@ -84,7 +84,7 @@ TRANSITIONS = (
         "training cannot be added or removed; delete the job and apply another",
         ".spec",
     ),
-    _same_data(),
-    *(_unchanged(dotted) for dotted in FIXED if dotted != DATA),
-    *(_unchanged(dotted, while_suspended=True) for dotted in WHILE_SUSPENDED),
+    _build_data_path_rule(),
+    *(_build_immutability_rule(dotted) for dotted in IMMUTABLE if dotted != DATA_PATH_FIELD),
+    *(_build_immutability_rule(dotted, while_suspended=True) for dotted in MUTABLE_WHILE_SUSPENDED),
 )

@@ -19,8 +19,8 @@ _MISSING_LOWER_BOUND = re2.compile(r"[^\\]\{,([0-9]+)\}")
 def compile_pattern(pattern: str, memory_bytes: int = MATCHING_MEMORY_BYTES) -> Matcher:
     """Compile an RE2 pattern. Raises ValueError if it is invalid or exceeds the memory budget."""
     # Python reads {,n} as a repetition. RE2 reads it as literal text, so the rule would silently never match.
-    if found := _MISSING_LOWER_BOUND.search(pattern):
-        raise ValueError(f"a repetition needs a lower bound, as in {{0,{found[1]}}}")
+    if repetition := _MISSING_LOWER_BOUND.search(pattern):
+        raise ValueError(f"a repetition needs a lower bound, as in {{0,{repetition[1]}}}")
     options = re2.Options()
     options.max_mem = memory_bytes
     options.never_capture = True

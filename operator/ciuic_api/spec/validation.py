@@ -78,7 +78,7 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
 def find_setting_errors(spec: JobSpec) -> list[str]:
     """Return the errors that prevent a job from starting, but that do not stop a job that has already started."""
     rules = spec.watchdog.log_rules if spec.watchdog else ()
-    errors = [f"{rule.mistake}; change it and apply the job again" for rule in rules if rule.mistake]
+    errors = [f"{rule.pattern_error}; change it and apply the job again" for rule in rules if rule.pattern_error]
     if spec.training is not None and spec.training.lacks_data():
         errors.append(DATA_REQUIRED)
     return errors

@@ -8,7 +8,7 @@ from pydantic import ConfigDict, Field
 from ciuic_api.schema import Schema, bounded, cel, rules
 from ciuic_api.wire.phases import Phase
 
-from .log_rules import MOST, LogRule
+from .log_rules import MAX_LOG_RULES, LogRule
 
 MAX_RESTARTS = 1000
 
@@ -28,7 +28,7 @@ class WatchdogMode(enum.StrEnum):
     NOTIFY = "Notify"
 
 
-class Judgement(enum.StrEnum):
+class Detector(enum.StrEnum):
     """A failure detector that can restart ranks that are still running."""
 
     HANG = "hang"
@@ -50,7 +50,7 @@ class Modes(Schema):
     """The watchdog mode for a pod whose node has a taint that announces its termination."""
 
 
-def _timeout(name: str) -> Any:
+def _timeout_field(name: str) -> Any:
     return bounded(
         f"watchdog.timeouts.{name}",
         5,
@@ -65,25 +65,25 @@ class Timeouts(Schema):
     for a custom `command`). Until a rank has completed a phase 20 times, the default is 10 minutes for init and step, and
     30 minutes for the other phases."""
 
-    init_seconds: Annotated[int | None, _timeout("initSeconds")] = None
+    init_seconds: Annotated[int | None, _timeout_field("initSeconds")] = None
     """The timeout for starting the process and initializing the process group and the training engine."""
-    compile_seconds: Annotated[int | None, _timeout("compileSeconds")] = None
+    compile_seconds: Annotated[int | None, _timeout_field("compileSeconds")] = None
     """The timeout for the first step after each start, which can include compilation."""
-    restore_seconds: Annotated[int | None, _timeout("restoreSeconds")] = None
+    restore_seconds: Annotated[int | None, _timeout_field("restoreSeconds")] = None
     """The timeout for loading a snapshot or pretrained weights."""
-    step_seconds: Annotated[int | None, _timeout("stepSeconds")] = None
+    step_seconds: Annotated[int | None, _timeout_field("stepSeconds")] = None
     """The timeout for one micro-step or one optimizer update."""
-    eval_seconds: Annotated[int | None, _timeout("evalSeconds")] = None
+    eval_seconds: Annotated[int | None, _timeout_field("evalSeconds")] = None
     """The timeout for one evaluation."""
-    checkpoint_seconds: Annotated[int | None, _timeout("checkpointSeconds")] = None
+    checkpoint_seconds: Annotated[int | None, _timeout_field("checkpointSeconds")] = None
     """The timeout for saving one in-memory snapshot."""
-    data_seconds: Annotated[int | None, _timeout("dataSeconds")] = None
+    data_seconds: Annotated[int | None, _timeout_field("dataSeconds")] = None
     """The timeout for reading or waiting for training data."""
 
-    def of(self, phase: Phase) -> int | None:
+    def get_seconds(self, phase: Phase) -> int | None:
         """Return the configured timeout of a phase in seconds, or None if it is derived automatically."""
-        chosen: int | None = getattr(self, f"{phase}_seconds", None)
-        return chosen
+        configured: int | None = getattr(self, f"{phase}_seconds", None)
+        return configured
 
 
 class Watchdog(Schema):
@@ -104,7 +104,7 @@ class Watchdog(Schema):
     restarted in both modes."""
     modes: Modes = Modes()
     timeouts: Timeouts = Timeouts()
-    log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MOST)] = ()
+    log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MAX_LOG_RULES)] = ()
     """Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal CUDA, NCCL and CANN
     errors."""
     restarts: Restarts = Restarts()
@@ -113,6 +113,6 @@ class Watchdog(Schema):
     libraries and passed the preflight checks, so it can replace a lost pod immediately. It requests the same resources as
     a training pod."""
 
-    def mode_of(self, judgement: Judgement) -> WatchdogMode:
-        chosen: WatchdogMode | None = getattr(self.modes, judgement)
-        return chosen or self.mode
+    def get_mode(self, detector: Detector) -> WatchdogMode:
+        configured: WatchdogMode | None = getattr(self.modes, detector)
+        return configured or self.mode

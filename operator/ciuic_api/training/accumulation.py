@@ -34,11 +34,11 @@ class Stage(Schema):
     """The multiplier for gradientAccumulation in this stage. The result is rounded down and is at least 1."""
 
 
-USUAL_BY_STEP = 8
+DEFAULT_BY_STEP_ACCUMULATION = 8
 """The default for gradientAccumulation when the accumulation mode is ByStep."""
-_STAGES = (Stage(from_step=1000, factor=1.5), Stage(from_step=5000, factor=2.0))
-_USUAL_STAGES = " && ".join(
-    f"self.stages.map(stage, stage.{name}) == {[getattr(stage, field) for stage in _STAGES]}"
+_DEFAULT_STAGES = (Stage(from_step=1000, factor=1.5), Stage(from_step=5000, factor=2.0))
+_HAS_DEFAULT_STAGES = " && ".join(
+    f"self.stages.map(stage, stage.{name}) == {[getattr(stage, field) for stage in _DEFAULT_STAGES]}"
     for name, field in (("fromStep", "from_step"), ("factor", "factor"))
 )
 
@@ -78,7 +78,7 @@ class Accumulation(Schema):
                 "training.accumulation.stages must be sorted by fromStep; sort them",
             ),
             cel(
-                f"!has(self.stages) || self.mode == 'ByStep' || ({_USUAL_STAGES})",
+                f"!has(self.stages) || self.mode == 'ByStep' || ({_HAS_DEFAULT_STAGES})",
                 "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
             ),
             cel(
@@ -92,7 +92,7 @@ class Accumulation(Schema):
     """`Fixed` always uses gradientAccumulation micro-steps. `ByStep` multiplies that number according to `stages`.
     `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of GPU
     memory is free. It halves the number when less than 5% is free, but never below gradientAccumulation."""
-    stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _STAGES
+    stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _DEFAULT_STAGES
     """The gradient accumulation schedule for the ByStep mode."""
     prometheus: LoadQueries | None = None
     """The Prometheus queries that measure GPU load for the Dynamic mode. Each must return a single number."""
@@ -101,10 +101,10 @@ class Accumulation(Schema):
     it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW."""
 
 
-def micro_steps(base: int, accumulation: Accumulation, completed: int, by_load: float = 1.0) -> int:
+def compute_micro_steps(base: int, accumulation: Accumulation, completed: int, load_factor: float = 1.0) -> int:
     """Return the number of micro-steps in the optimizer step after `completed` steps. `load_factor` applies only in
     Dynamic mode."""
-    factor = by_load if accumulation.mode is AccumulationMode.DYNAMIC else 1.0
+    factor = load_factor if accumulation.mode is AccumulationMode.DYNAMIC else 1.0
     if accumulation.mode is AccumulationMode.BY_STEP:
         for stage in accumulation.stages:
             if stage.from_step <= completed:
@@ -112,7 +112,7 @@ def micro_steps(base: int, accumulation: Accumulation, completed: int, by_load: 
     return max(1, int(base * factor + 1e-9))  # The epsilon offsets rounding: 25 * 1.16 is just below 29.
 
 
-def rate_factor(base: int, accumulation: Accumulation, count: int) -> float:
+def compute_rate_factor(base: int, accumulation: Accumulation, count: int) -> float:
     """Return the learning rate multiplier for an optimizer step that has `count` micro-steps instead of `base`."""
     match accumulation.rate_scaling:
         case RateScaling.NONE:

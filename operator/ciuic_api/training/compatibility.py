@@ -20,7 +20,7 @@ _MAX_PATH_CHARACTERS = 200
 _UNSET = object()
 
 
-def contract(training: "Training") -> str:
+def build_compatibility_key(training: "Training") -> str:
     """Return the compatibility key of a job. It does not depend on the world size."""
     key = {
         "version": KEY_VERSION,
@@ -31,7 +31,7 @@ def contract(training: "Training") -> str:
     return json.dumps(key, sort_keys=True, separators=(",", ":"))
 
 
-def difference(stored_key: str, job_key: str) -> str:
+def describe_key_difference(stored_key: str, job_key: str) -> str:
     """Describe the first settings in which two keys differ. Return an empty string if they are compatible."""
     if stored_key == job_key:
         return ""

@@ -9,10 +9,10 @@ from typing import Annotated, Any, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
-from ciuic_api.schema import Name, Schema, bounded, cel, out_of_bounds, rules
+from ciuic_api.schema import Name, Schema, bounded, cel, find_range_errors, rules
 
 ZERO = "training.deepspeed.zero_optimization"
-REFUSED = {
+UNSUPPORTED_KEYS = {
     "train_batch_size": "it is derived from the micro-batch size, gradient accumulation and world size; remove it",
     "optimizer": "the trainer always uses AdamW; remove it and set training.learningRate.peak and training.weightDecay",
     "scheduler": "remove it and set training.learningRate",
@@ -25,7 +25,7 @@ REFUSED = {
 }
 """The DeepSpeed keys that the built-in trainer rejects, each with an explanation for the user."""
 _NOT_IN_STAGE_3 = "all stages run on the ZeRO-3 engine, which does not have this option; remove it"
-ZERO_REFUSED = {
+UNSUPPORTED_ZERO_KEYS = {
     "stage3_gather_16bit_weights_on_model_save": "use ciuic-export to convert a checkpoint to model weights; remove this key",
     "allgather_partitions": _NOT_IN_STAGE_3,
     "allgather_bucket_size": _NOT_IN_STAGE_3,
@@ -33,23 +33,25 @@ ZERO_REFUSED = {
     "round_robin_gradients": _NOT_IN_STAGE_3,
 }
 """The `zero_optimization` keys that the built-in trainer rejects, each with an explanation for the user."""
-WHOLE_WEIGHTS_STAY = f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
+OFFLOAD_NEEDS_STAGE_3 = f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
 NVME_NEEDS_PATH = f"{ZERO}: nvme_path must be set if and only if the offload device is nvme; set it, for example to /cache, or remove it"
-ONE_PRECISION = "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
+CONFLICTING_PRECISIONS = (
+    "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
+)
 FP8_NEEDS_BF16 = "training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable bf16"
 
-_ANYTHING: Any = Field(json_schema_extra={"type": "object", "x-kubernetes-preserve-unknown-fields": True})
+_ANY_OBJECT: Any = Field(json_schema_extra={"type": "object", "x-kubernetes-preserve-unknown-fields": True})
 
 
-def _size(key: str, remedy: str) -> Any:
+def _size_field(key: str, remedy: str) -> Any:
     """Declare a ZeRO size field. Like DeepSpeed, it accepts floats such as 5e8 for integers."""
     return bounded(f"{ZERO}.{key}", 0, 1e12, remedy)
 
 
-def _refuse(block: Schema, place: str, keys: Mapping[str, str]) -> None:
+def _reject_keys(block: Schema, path: str, keys: Mapping[str, str]) -> None:
     for key, reason in keys.items():
         if getattr(block, key) is not None:
-            raise ValueError(f"{place}.{key} is not supported: {reason}")
+            raise ValueError(f"{path}.{key} is not supported: {reason}")
 
 
 class Precision(enum.StrEnum):
@@ -92,11 +94,11 @@ class ZeroOptimization(DeepSpeedSchema):
         json_schema_extra=rules(
             cel(
                 "self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'",
-                WHOLE_WEIGHTS_STAY,
+                OFFLOAD_NEEDS_STAGE_3,
             ),
             *(
                 cel(f"!has(self.{key})", f"{ZERO}.{key} is not supported: {reason}")
-                for key, reason in ZERO_REFUSED.items()
+                for key, reason in UNSUPPORTED_ZERO_KEYS.items()
             ),
         )
     )
@@ -112,19 +114,23 @@ class ZeroOptimization(DeepSpeedSchema):
     """If true, gradient reduction overlaps with the backward pass."""
     contiguous_gradients: bool | None = None
     """If true, gradients are copied into a contiguous buffer as they are computed."""
-    reduce_bucket_size: Annotated[float | None, _size("reduce_bucket_size", "5e8 is common")] = None
+    reduce_bucket_size: Annotated[float | None, _size_field("reduce_bucket_size", "5e8 is common")] = None
     """The number of gradient elements that are reduced in one operation."""
-    stage3_prefetch_bucket_size: Annotated[float | None, _size("stage3_prefetch_bucket_size", "5e8 is common")] = None
+    stage3_prefetch_bucket_size: Annotated[
+        float | None, _size_field("stage3_prefetch_bucket_size", "5e8 is common")
+    ] = None
     """The number of parameter elements that are prefetched."""
     stage3_param_persistence_threshold: Annotated[
-        float | None, _size("stage3_param_persistence_threshold", "1e4 is common")
+        float | None, _size_field("stage3_param_persistence_threshold", "1e4 is common")
     ] = None
     """Parameters with fewer elements than this stay gathered on every rank."""
-    stage3_max_live_parameters: Annotated[float | None, _size("stage3_max_live_parameters", "1e9 is common")] = None
+    stage3_max_live_parameters: Annotated[float | None, _size_field("stage3_max_live_parameters", "1e9 is common")] = (
+        None
+    )
     """The maximum number of parameter elements that are gathered at the same time."""
-    stage3_max_reuse_distance: Annotated[float | None, _size("stage3_max_reuse_distance", "1e9 is common")] = None
+    stage3_max_reuse_distance: Annotated[float | None, _size_field("stage3_max_reuse_distance", "1e9 is common")] = None
     """A parameter stays gathered if it is used again within this many parameter elements."""
-    sub_group_size: Annotated[float | None, _size("sub_group_size", "1e9 is common")] = None
+    sub_group_size: Annotated[float | None, _size_field("sub_group_size", "1e9 is common")] = None
     """The number of parameter elements that the optimizer updates at a time."""
     stage3_gather_16bit_weights_on_model_save: bool | None = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
@@ -138,8 +144,8 @@ class ZeroOptimization(DeepSpeedSchema):
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
 
     @model_validator(mode="after")
-    def _has_none_of_the_refused(self) -> Self:
-        _refuse(self, ZERO, ZERO_REFUSED)
+    def _reject_unsupported_keys(self) -> Self:
+        _reject_keys(self, ZERO, UNSUPPORTED_ZERO_KEYS)
         return self
 
 
@@ -185,7 +191,7 @@ class Fp8(DeepSpeedSchema):
     """The FP8 format. `HYBRID` uses e5m2 for gradients and e4m3 for everything else."""
 
 
-FILE = "/etc/ciuic/deepspeed/ds_config.json"
+DEEPSPEED_CONFIG_PATH = "/etc/ciuic/deepspeed/ds_config.json"
 """The path at which `training.deepspeedConfigMap` is mounted in the pod."""
 
 
@@ -206,11 +212,11 @@ class DeepSpeed(DeepSpeedSchema):
         json_schema_extra=rules(
             *(
                 cel(f"!has(self.{key})", f"training.deepspeed.{key} is not supported: {reason}")
-                for key, reason in REFUSED.items()
+                for key, reason in UNSUPPORTED_KEYS.items()
             ),
             cel(
                 "!has(self.fp16) || !self.fp16.enabled || !has(self.bf16) || !self.bf16.enabled",
-                ONE_PRECISION,
+                CONFLICTING_PRECISIONS,
             ),
             cel(
                 "!has(self.fp8) || !self.fp8.enabled || (has(self.bf16) && self.bf16.enabled)",
@@ -246,43 +252,43 @@ class DeepSpeed(DeepSpeedSchema):
     """If true, enables DeepSpeed's timers, which synchronize the device at every step."""
     train_batch_size: float | None = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    optimizer: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    optimizer: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    scheduler: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    scheduler: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    activation_checkpointing: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    activation_checkpointing: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
     communication_data_type: Annotated[str | None, Field(max_length=64)] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    data_types: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    data_types: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    checkpoint: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    checkpoint: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    elasticity: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    elasticity: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
-    amp: Annotated[dict[str, Any] | None, _ANYTHING] = None
+    amp: Annotated[dict[str, Any] | None, _ANY_OBJECT] = None
     """This DeepSpeed option is not supported by the built-in trainer. Setting it is an error."""
 
     @model_validator(mode="after")
-    def _has_none_of_the_refused(self) -> Self:
-        _refuse(self, "training.deepspeed", REFUSED)
+    def _reject_unsupported_keys(self) -> Self:
+        _reject_keys(self, "training.deepspeed", UNSUPPORTED_KEYS)
         return self
 
-    def mistakes(self) -> list[str]:
+    def find_errors(self) -> list[str]:
         """Return the errors that the CRD rules would report, for a DeepSpeed configuration that the API server has not
         validated."""
-        found = list(out_of_bounds(self))
+        errors = list(find_range_errors(self))
         zero = self.zero_optimization
         if zero and zero.stage != 3 and zero.offload_param and zero.offload_param.device is not OffloadDevice.NONE:
-            found.append(WHOLE_WEIGHTS_STAY)
+            errors.append(OFFLOAD_NEEDS_STAGE_3)
         offloads = (zero.offload_param, zero.offload_optimizer) if zero else ()
         if any(offload and (offload.device is OffloadDevice.NVME) != bool(offload.nvme_path) for offload in offloads):
-            found.append(NVME_NEEDS_PATH)
+            errors.append(NVME_NEEDS_PATH)
         if self.fp16 and self.fp16.enabled and self.bf16 and self.bf16.enabled:
-            found.append(ONE_PRECISION)
+            errors.append(CONFLICTING_PRECISIONS)
         if self.fp8 and self.fp8.enabled and not (self.bf16 and self.bf16.enabled):
-            found.append(FP8_NEEDS_BF16)
-        return found
+            errors.append(FP8_NEEDS_BF16)
+        return errors
 
     def precision(self) -> Precision | None:
         """Return the precision that the fp8, fp16 or bf16 block enables, or None if none is enabled."""
@@ -292,13 +298,13 @@ class DeepSpeed(DeepSpeedSchema):
             return Precision.FP16
         return Precision.BF16 if self.bf16 is not None and self.bf16.enabled else None
 
-    def passed_through(self) -> dict[str, Any]:
+    def passthrough_config(self) -> dict[str, Any]:
         """Return the settings that are passed to DeepSpeed unchanged."""
-        kept: dict[str, Any] = self.model_dump(
+        config: dict[str, Any] = self.model_dump(
             mode="json", exclude_none=True, include={"zero_optimization", "steps_per_print", "wall_clock_breakdown"}
         )
-        zero = kept.get("zero_optimization", {})
+        zero = config.get("zero_optimization", {})
         for key, value in zero.items():
             if isinstance(value, float):
                 zero[key] = int(value)
-        return kept
+        return config

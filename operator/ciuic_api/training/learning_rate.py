@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple
 
 from ciuic_api.schema import Schema, bounded
 
-MAX_BANDS = 16
+MAX_LAYER_GROUPS = 16
 """The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without weight
 decay), and 60 parameter groups double the optimizer step time."""
 
@@ -66,36 +66,36 @@ class LearningRate(Schema):
     reduce_on_plateau: ReduceOnPlateau | None = None
 
 
-class Band(NamedTuple):
+class LayerGroup(NamedTuple):
     """An inclusive range of decoder layers, numbered from 1, that share a learning rate."""
 
     first: int
     last: int
 
 
-def bands(config: LearningRate, layers: int) -> tuple[Band, ...]:
+def group_layers(config: LearningRate, layers: int) -> tuple[LayerGroup, ...]:
     """Split the layers into learning rate groups: one for uniform warmup, or up to 16 of similar size for layer-wise
     warmup."""
-    count = min(layers, MAX_BANDS) if config.warmup is Warmup.LAYER_WISE else 1
+    count = min(layers, MAX_LAYER_GROUPS) if config.warmup is Warmup.LAYER_WISE else 1
     ends = [layers * number // count for number in range(count + 1)]
-    return tuple(Band(low + 1, high) for low, high in itertools.pairwise(ends))
+    return tuple(LayerGroup(low + 1, high) for low, high in itertools.pairwise(ends))
 
 
-def warmup_steps(config: LearningRate, band: Band, layers: int) -> float:
+def compute_warmup_steps(config: LearningRate, group: LayerGroup, layers: int) -> float:
     """Return the number of warmup steps for a layer group, which is proportional to the depth of its last layer."""
-    return config.warmup_steps * band.last / layers
+    return config.warmup_steps * group.last / layers
 
 
-def learning_rate(config: LearningRate, step: int, steps: int, warmup: float) -> float:
+def compute_learning_rate(config: LearningRate, step: int, steps: int, warmup: float) -> float:
     """Return the learning rate at `step` (from 1 to `steps`) for parameters that warm up for `warmup` steps."""
     if step <= warmup and config.schedule is not Schedule.RISING_COSINE:
         return config.peak * step / warmup
     progress = min(1.0, max(0.0, step - warmup) / max(1.0, steps - warmup))
     match config.schedule:
         case Schedule.COSINE:
-            part = (1 + math.cos(math.pi * progress)) / 2
+            fraction = (1 + math.cos(math.pi * progress)) / 2
         case Schedule.QUARTER_COSINE:
-            part = math.cos(math.pi / 2 * progress)
+            fraction = math.cos(math.pi / 2 * progress)
         case Schedule.RISING_COSINE:
-            part = math.cos(math.pi * (1 - progress) / 2)
-    return config.peak * max(config.min_ratio, part)
+            fraction = math.cos(math.pi * (1 - progress) / 2)
+    return config.peak * max(config.min_ratio, fraction)

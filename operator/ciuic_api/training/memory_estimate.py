@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 BUCKET_ELEMENTS = 200_000_000
 """The default number of elements in ZeRO's gradient reduction and parameter prefetch buckets."""
-MOST_WITHOUT_EXPERT_PARALLELISM = 30e9
+MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM = 30e9
 """The largest MoE parameter count allowed without expert parallelism. Above it, gathering a layer takes longer than
 computing it."""
 MASTER_BYTES = 12
 """The optimizer state per parameter in bytes: an fp32 master weight and two moments."""
 GRADIENT_BYTES = 4
-FILLED_BY_AUTO = 0.8
+AUTO_MEMORY_FRACTION = 0.8
 """The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and fragmentation."""
-SHORTEST_SEQUENCE = 512
+MIN_AUTO_SEQUENCE_LENGTH = 512
 """The shortest sequence length that is suggested, or selected by `auto`, to save memory."""
 HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
@@ -60,17 +60,17 @@ class Estimate:
         return sum(self._parts().values())
 
     def __str__(self) -> str:
-        parts = (f"{name} {_gib(size)}" for name, size in self._parts().items())
-        host = f"; on the host {_gib(self.on_host)}" if self.on_host else ""
-        disk = f"; on disk {_gib(self.on_disk)}" if self.on_disk else ""
-        return f"{_gib(self.device)} per rank ({', '.join(parts)}){host}{disk}"
+        parts = (f"{name} {_format_bytes(size)}" for name, size in self._parts().items())
+        host = f"; on the host {_format_bytes(self.on_host)}" if self.on_host else ""
+        disk = f"; on disk {_format_bytes(self.on_disk)}" if self.on_disk else ""
+        return f"{_format_bytes(self.device)} per rank ({', '.join(parts)}){host}{disk}"
 
     def _parts(self) -> dict[str, int]:
         return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.startswith("on_")}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Room:
+class MemoryBudget:
     """The memory that is available to one rank, in bytes."""
 
     host: int
@@ -82,47 +82,51 @@ class Room:
     def cpu(self) -> bool:
         return self.device is None
 
-    def lacking(self, needed: Estimate) -> str:
+    def describe_exceeded_limits(self, needed: Estimate) -> str:
         """Describe the memory limits that an estimate exceeds. Return an empty string if it fits."""
         if self.device is None:
-            return _gib(self.host) if needed.device + needed.on_host > self.host else ""
+            return _format_bytes(self.host) if needed.device + needed.on_host > self.host else ""
         exceeded = []
         if needed.device > self.device:
-            exceeded.append(f"{_gib(self.device)} of device memory")
+            exceeded.append(f"{_format_bytes(self.device)} of device memory")
         if needed.on_host > self.host:
-            exceeded.append(f"{_gib(self.host)} of host memory")
+            exceeded.append(f"{_format_bytes(self.host)} of host memory")
         return " and ".join(exceeded)
 
 
-def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
+def estimate_memory(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`."""
-    model = training.model.outline(training.expert_parallel)
-    full = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
-    width = 4 if full else 2
+    model = training.model.dimensions(training.expert_parallel)
+    is_fp32 = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
+    element_bytes = 4 if is_fp32 else 2
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     weights_at = zero.offload_param.device if zero and zero.offload_param else OffloadDevice.NONE
     optimizer_at = zero.offload_optimizer.device if zero and zero.offload_optimizer else OffloadDevice.NONE
-    gathers = _gathers(training)
+    gathers = _partitions_weights(training)
     share = -(-model.parameters // world_size)
-    weights = (share if gathers else share + model.parameters) * width
+    weights = (share if gathers else share + model.parameters) * element_bytes
     gradients, optimizer = share * GRADIENT_BYTES, share * MASTER_BYTES
     bucket = min(
         int(zero.reduce_bucket_size) if zero and zero.reduce_bucket_size else BUCKET_ELEMENTS, model.parameters
     )
     ranks = training.rank_weights or (1,)
-    tokens = max(divided(training.samples_at_once() * len(ranks), ranks)) * training.tokens_of_sample()
+    tokens = max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
     embedding = model.vocabulary_size * model.hidden_size
-    mask = tokens * training.tokens_of_sample() * (1 + width)  # The document attention mask.
-    layer = 2 * width * (model.layer_parameters + tokens * model.layer_outputs)
-    loss = 2 * width * embedding + tokens * model.vocabulary_size * (width + 3 * 4)  # Logits and 3 fp32 copies.
-    within = tokens * model.layer_outputs * 2 * width if layer > loss else loss - 2 * width * embedding
+    mask = tokens * training.get_sequence_length() * (1 + element_bytes)  # The document attention mask.
+    layer = 2 * element_bytes * (model.layer_parameters + tokens * model.layer_activations)
+    loss = 2 * element_bytes * embedding + tokens * model.vocabulary_size * (
+        element_bytes + 3 * 4
+    )  # Logits and 3 fp32 copies.
+    peak_activations = (
+        tokens * model.layer_activations * 2 * element_bytes if layer > loss else loss - 2 * element_bytes * embedding
+    )
     return Estimate(
         weights=weights * (weights_at is OffloadDevice.NONE),
         gradients=gradients * (optimizer_at is OffloadDevice.NONE),
         optimizer=optimizer * (optimizer_at is OffloadDevice.NONE),
         buckets=(bucket + max(bucket, model.largest_weight)) * GRADIENT_BYTES,
-        gathered=(1 + gathers) * width * (model.layer_parameters if layer > loss else embedding),
-        activations=tokens * model.layers * model.hidden_size * width + within + mask,
+        gathered=(1 + gathers) * element_bytes * (model.layer_parameters if layer > loss else embedding),
+        activations=tokens * model.layers * model.hidden_size * element_bytes + peak_activations + mask,
         on_host=weights * (weights_at is not OffloadDevice.NONE)  # NVMe offload also stages weights on the host.
         + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
         + gradients * (optimizer_at is not OffloadDevice.NONE),
@@ -131,146 +135,153 @@ def estimate(training: "Training", world_size: int, *, cpu: bool) -> Estimate:
     )
 
 
-def divided(total: int, weights: Sequence[int]) -> tuple[int, ...]:
+def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
     """Split samples across ranks in proportion to their weights, by the largest remainder method. Each rank gets at least
     one."""
-    few: set[int] = set()
+    clamped: set[int] = set()
     """The ranks whose proportional share is less than one sample."""
     while True:
-        others = [rank for rank in range(len(weights)) if rank not in few]
-        rest, whole = total - len(few), sum(weights[rank] for rank in others)
-        less = {rank for rank in others if rest * weights[rank] < whole}
-        if not less:
+        others = [rank for rank in range(len(weights)) if rank not in clamped]
+        rest, total_weight = total - len(clamped), sum(weights[rank] for rank in others)
+        below_one = {rank for rank in others if rest * weights[rank] < total_weight}
+        if not below_one:
             break
-        few |= less
-    found = [1 if rank in few else rest * weight // whole for rank, weight in enumerate(weights)]
-    others.sort(key=lambda rank: (-(rest * weights[rank] % whole), rank))
-    for rank in others[: total - sum(found)]:
-        found[rank] += 1
-    return tuple(found)
+        clamped |= below_one
+    counts = [1 if rank in clamped else rest * weight // total_weight for rank, weight in enumerate(weights)]
+    others.sort(key=lambda rank: (-(rest * weights[rank] % total_weight), rank))
+    for rank in others[: total - sum(counts)]:
+        counts[rank] += 1
+    return tuple(counts)
 
 
-def fitted(training: "Training", world_size: int, room: Room, longest: int) -> "Training":
+def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudget, longest: int) -> "Training":
     """Replace `auto` sequence length and micro-batch size with the largest values that fit in memory.
 
     `longest` is the longest sequence, in tokens, that the data can provide.
     """
-    computing = room.host if room.device is None else room.device
-    usable = replace(room, **{"host" if room.cpu else "device": int(FILLED_BY_AUTO * computing)})
+    capacity_bytes = budget.host if budget.device is None else budget.device
+    usable = replace(budget, **{"host" if budget.cpu else "device": int(AUTO_MEMORY_FRACTION * capacity_bytes)})
     if training.sequence_length == "auto":
-        lengths = _lengths(min(longest, training.model.longest_sequence()))
-        training = _first(
+        lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
+        training = _select_first_fit(
             [training.model_copy(update={"sequence_length": length}) for length in lengths], world_size, usable
         )
     if training.micro_batch_size == "auto":
-        samples = training.micro_steps()
+        samples = training.get_micro_steps()
         divisors = (number for number in range(1, samples + 1) if samples % number == 0)
-        training = _first([_merged(training, micro_steps) for micro_steps in divisors], world_size, usable)
+        training = _select_first_fit(
+            [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, usable
+        )
     return training
 
 
-def _lengths(most: int) -> Iterator[int]:
+def _candidate_lengths(max_length: int) -> Iterator[int]:
     """Yield candidate sequence lengths as descending powers of two. Only the first can be below the usual minimum."""
-    length = 1 << max(most, 1).bit_length() - 1
+    length = 1 << max(max_length, 1).bit_length() - 1
     yield length
-    while length > SHORTEST_SEQUENCE:
+    while length > MIN_AUTO_SEQUENCE_LENGTH:
         length //= 2
         yield length
 
 
-def _first(candidates: Sequence["Training"], world_size: int, room: Room) -> "Training":
+def _select_first_fit(candidates: Sequence["Training"], world_size: int, budget: MemoryBudget) -> "Training":
     """Return the first configuration that fits in memory, or the last (smallest) one if none fits."""
-    return next((one for one in candidates if _fits(one, world_size, room)), candidates[-1])
+    return next((candidate for candidate in candidates if _fits(candidate, world_size, budget)), candidates[-1])
 
 
-def remedies(training: "Training", world_size: int, room: Room) -> list[str]:
+def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget) -> list[str]:
     """Suggest alternative configuration changes, each of which would make training fit in memory."""
 
     def sized(samples: int, length: int) -> "Training":
         return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
 
-    found = []
-    samples, length = training.samples_at_once(), training.tokens_of_sample()
-    while samples > 1 and not _fits(sized(samples, length), world_size, room):
+    suggestions = []
+    samples, length = training.get_micro_batch_size(), training.get_sequence_length()
+    while samples > 1 and not _fits(sized(samples, length), world_size, budget):
         samples //= 2
-    while length > SHORTEST_SEQUENCE and not _fits(sized(samples, length), world_size, room):
+    while length > MIN_AUTO_SEQUENCE_LENGTH and not _fits(sized(samples, length), world_size, budget):
         length //= 2
-    if _fits(sized(samples, length), world_size, room):
-        shorter = f" and a sequenceLength of {length}" if length < training.tokens_of_sample() else ""
-        found.append(f"a microBatchSize of {samples}{shorter}")
-    for offloads in OFFLOADS[:1] if room.cpu else OFFLOADS:  # CPU training has no separate memory to offload to.
-        if _fits(_at_stage_3(training, offloads), world_size, room):
-            found.append(f"{_written(training, offloads)} in training.deepspeed.zero_optimization")
+    if _fits(sized(samples, length), world_size, budget):
+        shorter = f" and a sequenceLength of {length}" if length < training.get_sequence_length() else ""
+        suggestions.append(f"a microBatchSize of {samples}{shorter}")
+    for offloads in OFFLOADS[:1] if budget.cpu else OFFLOADS:  # CPU training has no separate memory to offload to.
+        if _fits(_with_stage_3(training, offloads), world_size, budget):
+            suggestions.append(f"{_format_zero_settings(training, offloads)} in training.deepspeed.zero_optimization")
             break
     ranks = world_size
-    while ranks < 4096 * 64 and not _fits(training, ranks, room):
+    while ranks < 4096 * 64 and not _fits(training, ranks, budget):
         ranks *= 2
-    if _fits(training, ranks, room):
-        found.append(f"{ranks} ranks instead of {world_size}")
-    return found
+    if _fits(training, ranks, budget):
+        suggestions.append(f"{ranks} ranks instead of {world_size}")
+    return suggestions
 
 
-def too_large(training: "Training", world_size: int) -> str | None:
+def find_model_size_error(training: "Training", world_size: int) -> str | None:
     """Return an error message if an MoE model is too large to train without expert parallelism, otherwise None."""
-    model, whole = training.model.outline(), training.expert_parallel == 1 and training.model.config is None
-    if not whole or model.parameters <= MOST_WITHOUT_EXPERT_PARALLELISM:
+    model, gathers_all_experts = (
+        training.model.dimensions(),
+        training.expert_parallel == 1 and training.model.config is None,
+    )
+    if not gathers_all_experts or model.parameters <= MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM:
         return None
     return (
         f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"
-        f" {MOST_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism. Every rank would gather"
-        f" {_gib(2 * model.layer_parameters)} for one layer and need about {estimate(training, world_size, cpu=False)}; set"
+        f" {MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism. Every rank would gather"
+        f" {_format_bytes(2 * model.layer_parameters)} for one layer and need about {estimate_memory(training, world_size, cpu=False)}; set"
         " training.expertParallel, for example to 8, or choose fewer layers or experts"
     )
 
 
-def problem(training: "Training", world_size: int, room: Room) -> str | None:
+def find_memory_error(training: "Training", world_size: int, budget: MemoryBudget) -> str | None:
     """Return an error message with suggested fixes if training does not fit in memory, otherwise None."""
-    if sentence := too_large(training, world_size):
-        return sentence
-    needed = estimate(training, world_size, cpu=room.cpu)
-    if not (lacking := room.lacking(needed)):
+    if message := find_model_size_error(training, world_size):
+        return message
+    needed = estimate_memory(training, world_size, cpu=budget.cpu)
+    if not (exceeded := budget.describe_exceeded_limits(needed)):
         return None
-    others = " or ".join(remedies(training, world_size, room))
-    remedy = f"it would fit with {others}" if others else "choose a smaller model, or more ranks with more memory"
-    return f"training needs about {needed}, but each rank has only {lacking}; {remedy}"
+    suggestions = " or ".join(suggest_remedies(training, world_size, budget))
+    remedy = (
+        f"it would fit with {suggestions}" if suggestions else "choose a smaller model, or more ranks with more memory"
+    )
+    return f"training needs about {needed}, but each rank has only {exceeded}; {remedy}"
 
 
-def _merged(training: "Training", micro_steps: int) -> "Training":
+def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
     """Regroup the samples of each step and evaluation batch into `micro_steps` micro-batches, keeping the totals
     unchanged."""
     evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
-    changed = {"micro_batch_size": training.micro_steps() // micro_steps, "gradient_accumulation": micro_steps}
+    changed = {"micro_batch_size": training.get_micro_steps() // micro_steps, "gradient_accumulation": micro_steps}
     return training.model_copy(update={**changed, "eval": evaluation})
 
 
-def _fits(training: "Training", world_size: int, room: Room) -> bool:
-    return not room.lacking(estimate(training, world_size, cpu=room.cpu))
+def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
+    return not budget.describe_exceeded_limits(estimate_memory(training, world_size, cpu=budget.cpu))
 
 
-def _gathers(training: "Training") -> bool:
+def _partitions_weights(training: "Training") -> bool:
     """Return whether the weights are partitioned across ranks and gathered on demand (ZeRO stage 3)."""
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     return zero is None or zero.stage == 3
 
 
-def _at_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
+def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
     """Return a copy of the training settings that uses ZeRO stage 3 with exactly the given offloads."""
-    given = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
-    kept = {key: value for key, value in given.get("zero_optimization", {}).items() if not key.startswith("offload_")}
-    deepspeed = {**given, "zero_optimization": {**kept, **offloads, "stage": 3}}
+    config = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
+    zero = {key: value for key, value in config.get("zero_optimization", {}).items() if not key.startswith("offload_")}
+    deepspeed = {**config, "zero_optimization": {**zero, **offloads, "stage": 3}}
     return type(training).model_validate({**training.model_dump(exclude_none=True), "deepspeed": deepspeed})
 
 
-def _written(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
+def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
     """Format the ZeRO settings that the user must change to get stage 3 with the given offloads."""
-    stage = [] if _gathers(training) else ["stage: 3"]
+    stage = [] if _partitions_weights(training) else ["stage: 3"]
     if not offloads:
         return ", ".join(stage or ["no offload"])
-    place = ", ".join(f"{key}: {value}" for key, value in next(iter(offloads.values())).items())
-    return ", ".join([*stage, f"{' and '.join(offloads)}: {{{place}}}"])
+    target = ", ".join(f"{key}: {value}" for key, value in next(iter(offloads.values())).items())
+    return ", ".join([*stage, f"{' and '.join(offloads)}: {{{target}}}"])
 
 
-def _gib(size: int) -> str:
+def _format_bytes(size: int) -> str:
     if size < GIB / 10:
         return f"{size / 2**20:.0f} MiB"
     return f"{size / GIB:.2f} GiB" if size < 100 * GIB else f"{size / GIB:,.0f} GiB"

@@ -7,7 +7,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.schema import Schema, bounded, cel, folder, rules
+from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 
 
 class ScoringFunc(enum.StrEnum):
@@ -61,7 +61,7 @@ class Architecture:
         attention = self.num_hidden_layers * self.num_attention_heads * head * sequence_length
         return 6 * (weights + self.vocab_size * self.hidden_size + attention)
 
-    def outline(self, expert_parallel: int = 1) -> "Outline":
+    def dimensions(self, expert_parallel: int = 1) -> "ModelDimensions":
         """Return the model dimensions that determine the memory use of a rank."""
         head = self.qk_rope_head_dim + self.qk_nope_head_dim
         attention = self.num_attention_heads * (3 * head + 3 * self.v_head_dim) + 4 * self.hidden_size
@@ -73,7 +73,7 @@ class Architecture:
             experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
             mixture_parameters -= experts - experts // expert_parallel
             mixture += 2 * self.num_experts_per_tok * self.hidden_size  # Buffers for all-to-all token dispatch.
-        return Outline(
+        return ModelDimensions(
             vocabulary_size=self.vocab_size,
             hidden_size=self.hidden_size,
             layers=self.num_hidden_layers,
@@ -85,7 +85,7 @@ class Architecture:
                 self.intermediate_size * has_dense,
                 2 * self.moe_intermediate_size * self.n_routed_experts // expert_parallel * has_mixture,
             ),
-            layer_outputs=attention + max(3 * self.intermediate_size * has_dense, mixture * has_mixture),
+            layer_activations=attention + max(3 * self.intermediate_size * has_dense, mixture * has_mixture),
         )
 
     def _layer_parameters(self) -> tuple[int, int]:
@@ -185,7 +185,7 @@ PRESETS = {
     Preset.DEEPSEEK_V3: _V3,
 }
 """The published DeepSeek architectures, and a Tiny test model that trains on two CPU cores."""
-PRESET_SEQUENCE = 4096
+PRESET_SEQUENCE_LENGTH = 4096
 """The sequence length that DeepSeek models were pretrained with, before context extension."""
 AUX_LOSS_COEFFICIENTS = {
     Preset.TINY: 0.0,
@@ -198,7 +198,7 @@ SIZES = tuple(asdict(_V3))
 """The names of the model fields for which a preset provides defaults."""
 
 
-class Outline(NamedTuple):
+class ModelDimensions(NamedTuple):
     """The dimensions of a model that are known without building it."""
 
     vocabulary_size: int
@@ -209,11 +209,11 @@ class Outline(NamedTuple):
     """The number of parameters that one rank gathers for the largest layer."""
     largest_weight: int
     """An upper bound for the elements in one weight tensor: the embedding, or the stacked routed experts of a layer."""
-    layer_outputs: int
+    layer_activations: int
     """The approximate number of activation values per token that one layer saves for the backward pass."""
 
 
-_DENSE_OUTPUTS = 17
+_DENSE_ACTIVATION_FACTOR = 17
 """The typical number of saved activations per token in a dense layer, as a multiple of the hidden size."""
 
 
@@ -251,15 +251,17 @@ def size_in_cel(name: str, model: str = "self") -> str:
     """Return a CEL expression for a model size that falls back to the preset's value. `model` is the CEL path of the
     model."""
     field = to_camel(name)
-    ours = ", ".join(f"'{preset}': {getattr(architecture, name)!r}" for preset, architecture in PRESETS.items())
+    preset_values = ", ".join(
+        f"'{preset}': {getattr(architecture, name)!r}" for preset, architecture in PRESETS.items()
+    )
     preset = f"(has({model}.preset) ? {model}.preset : '{Preset.TINY}')"
-    return f"(has({model}.{field}) ? {model}.{field} : {{{ours}}}[{preset}])"
+    return f"(has({model}.{field}) ? {model}.{field} : {{{preset_values}}}[{preset}])"
 
 
-_DESCRIBED_TWICE = " || ".join(f"has(self.{to_camel(name)})" for name in ("preset", *SIZES))
+_HAS_PRESET_FIELDS = " || ".join(f"has(self.{to_camel(name)})" for name in ("preset", *SIZES))
 _RULES = (
     cel(
-        f"!has(self.config) || !({_DESCRIBED_TWICE})",
+        f"!has(self.config) || !({_HAS_PRESET_FIELDS})",
         "training.model.config describes the whole model; remove preset and the size fields, or remove config",
     ),
     cel(
@@ -294,19 +296,19 @@ _RULES = (
 )
 
 
-def _explained(schema: dict[str, Any]) -> None:
+def _extend_schema(schema: dict[str, Any]) -> None:
     """Add the validation rules to the model's schema, and append the preset values to the description of each size."""
     schema |= rules(*_RULES)
     for name in SIZES:
-        having = ", ".join(f"{preset} {getattr(architecture, name)}" for preset, architecture in PRESETS.items())
-        schema["properties"][to_camel(name)]["description"] += f" Presets: {having}."
+        preset_values = ", ".join(f"{preset} {getattr(architecture, name)}" for preset, architecture in PRESETS.items())
+        schema["properties"][to_camel(name)]["description"] += f" Presets: {preset_values}."
 
 
 class Model(Schema):
     """The model to train. Choose a DeepSeek preset and optionally override individual sizes, which are named as in
     config.json but in camelCase. For any other causal language model, set `config` instead."""
 
-    model_config = ConfigDict(json_schema_extra=_explained)
+    model_config = ConfigDict(json_schema_extra=_extend_schema)
 
     preset: Preset | None = None
     """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
@@ -393,7 +395,7 @@ class Model(Schema):
     ] = None
     """The number of model parameters, or a slight overestimate. Required with `config`, to size the memory for snapshots."""
 
-    pretrained: Annotated[str | None, folder("training.model.pretrained")] = None
+    pretrained: Annotated[str | None, directory_field("training.model.pretrained")] = None
     """Directory with config.json and safetensors files in Hugging Face format. Training starts from these weights. The model type
     and sizes must match config.json; other fields in `config`, such as rope_theta, override it. Use a directory that is mounted
     with podTemplate, or `s3://bucket/prefix`, which is read with the endpoint, region and credentials of `checkpoint`."""
@@ -401,27 +403,27 @@ class Model(Schema):
     def architecture(self) -> Architecture:
         """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is not
         set."""
-        given = {name: value for name in SIZES if (value := getattr(self, name)) is not None}
-        return replace(PRESETS[self.preset or Preset.TINY], **given)
+        configured = {name: value for name in SIZES if (value := getattr(self, name)) is not None}
+        return replace(PRESETS[self.preset or Preset.TINY], **configured)
 
-    def longest_sequence(self) -> int:
+    def max_sequence_length(self) -> int:
         """Return the longest sequence, in tokens, that `sequenceLength: auto` can select for this model."""
-        given = (self.config.model_extra or {}).get("max_position_embeddings") if self.config is not None else None
-        return given if isinstance(given, int) else PRESET_SEQUENCE
+        configured = (self.config.model_extra or {}).get("max_position_embeddings") if self.config is not None else None
+        return configured if isinstance(configured, int) else PRESET_SEQUENCE_LENGTH
 
-    def outline(self, expert_parallel: int = 1) -> Outline:
+    def dimensions(self, expert_parallel: int = 1) -> ModelDimensions:
         """Return the model dimensions for memory estimates, with the experts split across `expert_parallel` ranks."""
         if self.config is None or self.parameters is None:
-            return self.architecture().outline(expert_parallel)
+            return self.architecture().dimensions(expert_parallel)
         config = self.config
         embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
         layer_parameters = max(0, self.parameters - embeddings) // config.num_hidden_layers
-        return Outline(
+        return ModelDimensions(
             vocabulary_size=config.vocab_size,
             hidden_size=config.hidden_size,
             layers=config.num_hidden_layers,
             parameters=self.parameters,
             layer_parameters=layer_parameters,
             largest_weight=max(embeddings, layer_parameters),
-            layer_outputs=_DENSE_OUTPUTS * config.hidden_size,
+            layer_activations=_DENSE_ACTIVATION_FACTOR * config.hidden_size,
         )

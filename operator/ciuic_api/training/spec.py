@@ -8,32 +8,32 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, ConfigDict, Field
 
-from ciuic_api.schema import Schema, bounded, cel, folder, rules
+from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
 
-from .accumulation import USUAL_BY_STEP, Accumulation, AccumulationMode
+from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import ConfigMapKey, DeepSpeed, Precision
 from .guards import Guards
 from .learning_rate import LearningRate
 from .linear_precision import LinearPrecision
-from .memory_estimate import SHORTEST_SEQUENCE
+from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH
 from .model import AUX_LOSS_COEFFICIENTS, Model, Preset, size_in_cel
 
 
 class Source(Schema):
     """One dataset in a weighted mixture. All datasets must use the same tokenizer."""
 
-    path: Annotated[str, folder("training.data.sources[].path")]
+    path: Annotated[str, directory_field("training.data.sources[].path")]
     """The directory or S3 URI of the dataset, in the same format as `training.data.path`."""
     weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 disables a source")] = 1
     """The relative sampling weight of this dataset in the mixture."""
 
 
-TEXT_OF_THE_IMAGE = "/opt/ciuic/data/kjv"
+SAMPLE_DATA_PATH = "/opt/ciuic/data/kjv"
 MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 """A resized Tiny preset with more parameters than this needs its own data."""
 DATA_REQUIRED = (
     "training.data is required for this model: the bundled sample text is only for the Tiny test model; set training.data.path"
-    f" to the output of ciuic-tokenize, or for a smoke test set training.data.sources to [{{path: {TEXT_OF_THE_IMAGE}}}]"
+    f" to the output of ciuic-tokenize, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
 )
 
 
@@ -46,7 +46,7 @@ class Data(Schema):
     model_config = ConfigDict(
         json_schema_extra=rules(
             cel(
-                f"!has(self.sources) || self.path == '{TEXT_OF_THE_IMAGE}'",
+                f"!has(self.sources) || self.path == '{SAMPLE_DATA_PATH}'",
                 "training.data.path has no effect when sources is set; move it into sources or remove it",
             ),
             cel(
@@ -56,7 +56,7 @@ class Data(Schema):
         )
     )
 
-    path: Annotated[str, folder("training.data.path")] = TEXT_OF_THE_IMAGE
+    path: Annotated[str, directory_field("training.data.path")] = SAMPLE_DATA_PATH
     """A directory in the pod, or `s3://bucket/prefix`, that contains manifest.json, tokenizer.json and the shards. S3
     data uses the endpoint, region and credentials of `checkpoint`, and is prefetched to `cache`. The default is sample
     text for the Tiny model only."""
@@ -160,7 +160,7 @@ class Training(Schema):
                 " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
             ),
             cel(
-                f"has(self.data.sources) || self.data.path != '{TEXT_OF_THE_IMAGE}' || !(has(self.model.config)"
+                f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !(has(self.model.config)"
                 " || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')",
                 DATA_REQUIRED,
             ),
@@ -280,30 +280,30 @@ class Training(Schema):
     deepspeed: DeepSpeed | None = None
     deepspeed_config_map: ConfigMapKey | None = None
 
-    def samples_at_once(self) -> int:
+    def get_micro_batch_size(self) -> int:
         """Return the micro-batch size per rank, or its lower bound of 1 if `auto` has not been resolved yet."""
         return self.micro_batch_size if isinstance(self.micro_batch_size, int) else 1
 
-    def tokens_of_sample(self) -> int:
+    def get_sequence_length(self) -> int:
         """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved yet."""
-        return self.sequence_length if isinstance(self.sequence_length, int) else SHORTEST_SEQUENCE
+        return self.sequence_length if isinstance(self.sequence_length, int) else MIN_AUTO_SEQUENCE_LENGTH
 
-    def micro_steps(self) -> int:
+    def get_micro_steps(self) -> int:
         """Return the number of micro-steps per optimizer step, before any accumulation schedule is applied."""
-        usual = USUAL_BY_STEP if self.accumulation.mode is AccumulationMode.BY_STEP else 1
-        return self.gradient_accumulation or usual
+        default = DEFAULT_BY_STEP_ACCUMULATION if self.accumulation.mode is AccumulationMode.BY_STEP else 1
+        return self.gradient_accumulation or default
 
-    def resolved(self) -> Self:
+    def with_deepspeed_overrides(self) -> Self:
         """Return the training settings with the overrides from the DeepSpeed configuration applied."""
         if self.deepspeed is None:
             return self
-        given = {
+        overrides = {
             "micro_batch_size": self.deepspeed.train_micro_batch_size_per_gpu,
             "gradient_accumulation": self.deepspeed.gradient_accumulation_steps,
             "gradient_clipping": self.deepspeed.gradient_clipping,
             "precision": self.deepspeed.precision(),
         }
-        return self.model_copy(update={name: value for name, value in given.items() if value is not None})
+        return self.model_copy(update={name: value for name, value in overrides.items() if value is not None})
 
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""
@@ -314,12 +314,12 @@ class Training(Schema):
             return True
         return model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
 
-    def balance(self) -> float:
+    def get_aux_loss_coefficient(self) -> float:
         """Return the coefficient of the expert load-balancing loss, which defaults to that of the preset."""
         if self.aux_loss_coefficient is not None:
             return self.aux_loss_coefficient
         return AUX_LOSS_COEFFICIENTS[self.model.preset or Preset.TINY]
 
 
-FIXED_FIELDS = ("model", "sequenceLength", "seed")
+IMMUTABLE_FIELDS = ("model", "sequenceLength", "seed")
 """The fields of `training` that are immutable because they are part of the checkpoint compatibility key."""

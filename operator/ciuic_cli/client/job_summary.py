@@ -15,8 +15,8 @@ from ciuic_api.names import (
     LABEL_INCARNATION,
     LABEL_SLOT,
     LABEL_WATCHDOG,
-    node_names,
-    slot_of,
+    parse_node_names,
+    parse_slot_label,
 )
 from ciuic_api.status.job import TERMINAL
 
@@ -183,7 +183,7 @@ def describe_excluded_nodes(status: Json) -> dict[str, str]:
 
 def avoided(job: Json) -> list[str]:
     """Nodes that the job's new pods keep off."""
-    return list(node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
+    return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
 
 
 def watched(job: Json) -> bool:
@@ -235,7 +235,7 @@ def _pod(body: Json) -> Pod:
     return Pod(
         name=metadata["name"],
         uid=metadata["uid"],
-        slot=slot_of(labels.get(LABEL_SLOT)),
+        slot=parse_slot_label(labels.get(LABEL_SLOT)),
         incarnation=int(labels.get(LABEL_INCARNATION, -1)),
         node=(body.get("spec") or {}).get("nodeName", ""),
         phase=_phase(metadata, status, state),

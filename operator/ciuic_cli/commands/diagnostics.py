@@ -12,7 +12,7 @@ from rich.padding import Padding
 from rich.text import Text
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.gpu_recovery import DRIVER_WANTS, Remedy
+from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.reasons import Reason
 from ciuic_cli.common.errors import CliError
@@ -226,6 +226,6 @@ def _pod(slot: Json) -> Text | None:
 def _gpu(fault: Json) -> str:
     if fault.get("silent"):
         return "the driver of its GPUs did not answer"
-    wanted = DRIVER_WANTS.get(fault["recovery"], Remedy.RESET)
+    wanted = REQUIRED_REMEDIES.get(fault["recovery"], Remedy.RESET)
     why = f"XID {fault['xid']}" if fault["xid"] else f"its driver wants somebody to {wanted}"
     return f"GPU {fault['gpu']}: {why}"

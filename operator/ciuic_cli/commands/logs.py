@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
-from ciuic_api.names import RECORD
+from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_cli.client.job_summary import Pod, Snapshot
 from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
 
@@ -37,8 +37,8 @@ class Selection:
         if self.ranks is not None and (found is None or int(found[1]) not in self.ranks):
             return None
         said = "" if found is None else line[found.end() :]
-        if self.records or RECORD.match(said):
-            return said if self.records and RECORD.match(said) else None
+        if self.records or JSON_RECORD_PREFIX.match(said):
+            return said if self.records and JSON_RECORD_PREFIX.match(said) else None
         return f"[slot {slot}] {line}" if found is None else line
 
 

@@ -13,11 +13,11 @@ from pydantic.fields import FieldInfo
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, MAX_JOB_NAME
-from ciuic_api.schema import QUANTITY, Quantity, out_of_bounds, without_nulls
+from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_nulls
 from ciuic_api.spec.job import Accelerator, JobSpec
-from ciuic_api.spec.loader import documents as documents_of
+from ciuic_api.spec.loader import load_documents as documents_of
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
-from ciuic_api.training.memory_estimate import estimate, too_large
+from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training
 from ciuic_cli.client.kube import PATHS
 from ciuic_cli.common.errors import CliError, Refused
@@ -97,7 +97,7 @@ def check(job: Json, file: str) -> list[str]:
             said = [*(_mistake(mistake) for mistake in wrong), *unknown]
             raise CliError("\n".join(f"{file}: {line}" for line in said)) from error
         return unknown
-    if any(out_of_bounds(parsed)):
+    if any(find_range_errors(parsed)):
         return []  # The API server reports these. The remaining checks assume numbers within their bounds.
     if errors := [*find_pod_errors(parsed), *find_setting_errors(parsed)]:
         raise CliError("\n".join(f"{file}: {message}" for message in errors))
@@ -113,12 +113,12 @@ def memory(job: Json) -> str | None:
     """What a rank of a job will need; None where the server refuses a number. Raises CliError for a model that no rank
     can train."""
     spec = _parsed(job)
-    if spec.training is None or any(out_of_bounds(spec)):
+    if spec.training is None or any(find_range_errors(spec)):
         return None
-    resolved = spec.training.resolved()
-    if sentence := too_large(resolved, spec.world_size):
+    resolved = spec.training.with_deepspeed_overrides()
+    if sentence := find_model_size_error(resolved, spec.world_size):
         raise CliError(sentence)
-    needed = str(estimate(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
+    needed = str(estimate_memory(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
     if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
         return f"about {needed}"
     return f"at least {needed}, and with auto takes what there is"
@@ -129,9 +129,9 @@ def training(job: Json) -> Training | None:
     found = _parsed(job).training
     if found is None:
         return None
-    if sentences := list(out_of_bounds(found)):
+    if sentences := list(find_range_errors(found)):
         raise CliError("\n".join(sentences))
-    return found.resolved()
+    return found.with_deepspeed_overrides()
 
 
 def _mistake(mistake: Mapping[str, Any]) -> str:

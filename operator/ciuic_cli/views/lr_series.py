@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from ciuic_api.training.accumulation import micro_steps, rate_factor
-from ciuic_api.training.learning_rate import Band, bands, learning_rate, warmup_steps
+from ciuic_api.training.accumulation import compute_micro_steps, compute_rate_factor
+from ciuic_api.training.learning_rate import LayerGroup, compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 
 MAX_BANDS_SHOWN = 3
@@ -44,7 +44,9 @@ def plan(training: Training, points: int) -> Plan:
     landmarks = tuple((name, step) for name, step in named if 1 <= step <= last)
     even = {1 + round(number * (last - 1) / max(1, points - 1)) for number in range(points)}
     steps = sorted(even | {step for _, step in landmarks})
-    series = [_series(training, band, steps) for band in _shown(bands(config, training.model.outline().layers))]
+    series = [
+        _series(training, band, steps) for band in _shown(group_layers(config, training.model.dimensions().layers))
+    ]
     if config.reduce_on_plateau is not None:
         floor, (lowest, *_) = config.reduce_on_plateau.floor, series
         values = tuple(value * floor for value in lowest.values)
@@ -57,19 +59,19 @@ def plan(training: Training, points: int) -> Plan:
     )
 
 
-def _series(training: Training, band: Band, steps: list[int]) -> Series:
-    warmup = warmup_steps(training.learning_rate, band, training.model.outline().layers)
-    base, accumulation = training.micro_steps(), training.accumulation
+def _series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
+    warmup = compute_warmup_steps(training.learning_rate, band, training.model.dimensions().layers)
+    base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
-        learning_rate(training.learning_rate, step, training.steps, warmup)
-        * rate_factor(base, accumulation, micro_steps(base, accumulation, step - 1))
+        compute_learning_rate(training.learning_rate, step, training.steps, warmup)
+        * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))
         for step in steps
     )
-    if band == Band(1, training.model.outline().layers):
+    if band == LayerGroup(1, training.model.dimensions().layers):
         return Series("all layers", values)
     return Series(f"layer {band.last}" if band.first == band.last else f"layers {band.first} to {band.last}", values)
 
 
-def _shown(found: tuple[Band, ...]) -> tuple[Band, ...]:
+def _shown(found: tuple[LayerGroup, ...]) -> tuple[LayerGroup, ...]:
     """The first, the middle one and the last."""
     return found if len(found) <= MAX_BANDS_SHOWN else (found[0], found[len(found) // 2], found[-1])

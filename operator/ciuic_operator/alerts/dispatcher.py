@@ -48,7 +48,7 @@ class AlertDispatcher:
     def _dispatch(self, job: Job, alerts: Iterable[Alert]) -> None:
         try:
             for alert in alerts:
-                for name in {route.receiver for route in job.spec.alerts or () if route.wants(alert.kind)}:
+                for name in {route.receiver for route in job.spec.alerts or () if route.accepts(alert.kind)}:
                     sender = self._senders.get(name)
                     if sender is None or not sender.receiver.allows(job.namespace):
                         continue  # The job's UnknownReceiver condition reports this.

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from ciuic_api import names
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.checkpoint import IN_S3, Checkpoint
+from ciuic_api.spec.checkpoint import S3_URI_PATTERN, Checkpoint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
@@ -155,7 +155,7 @@ def _checkpoint(
                 f"annotation {key} is {given!r} but a command needs checkpoint.memory.sizeLimit as well; write three times"
                 " what the ranks of a pod keep, for example 24Gi"
             )
-        elif not re.fullmatch(IN_S3, given):
+        elif not re.fullmatch(S3_URI_PATTERN, given):
             problem = f"annotation {key} is {given!r}; write for example s3://my-bucket/deepseek-ckpts"
         elif checkpoint is not None and checkpoint.path not in (None, given):
             problem = (
@@ -195,7 +195,7 @@ def _in_s3(spec: JobSpec) -> str | None:
 
 def _avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
     """The good names are followed, whatever stands beside them."""
-    nodes = names.node_names(annotations.get(names.ANNOTATION_AVOID, ""))
+    nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
     good = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MOST_AVOIDED]
     if len(good) == len(nodes):
         return nodes, None

@@ -13,7 +13,7 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.watchdog import Judgement, Watchdog, WatchdogMode
+from ciuic_api.spec.watchdog import Detector, Watchdog, WatchdogMode
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, Report
 from ciuic_api.wire.phases import Phase
@@ -77,9 +77,9 @@ class Job:
         """spec.watchdog, or its defaults."""
         return self.spec.watchdog or Watchdog()
 
-    def ends_living_ranks(self, judgement: Judgement) -> bool:
+    def ends_living_ranks(self, judgement: Detector) -> bool:
         """Whether it is enough to restart ranks that have not ended by themselves."""
-        return self.watchdog and self.watching.mode_of(judgement) is WatchdogMode.RESTART
+        return self.watchdog and self.watching.get_mode(judgement) is WatchdogMode.RESTART
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -39,7 +39,7 @@ DEFAULTS: Mapping[Phase, float] = {
 
 
 def limit_seconds(phase: Phase, paces: Iterable[PhaseDuration], given: Timeouts, *, scripted: bool) -> float:
-    chosen = given.of(phase)
+    chosen = given.get_seconds(phase)
     if chosen is not None:
         return float(chosen)
     for pace in paces:

@@ -7,7 +7,7 @@ runs. What the driver itself wants done (recovery action, from driver 570 on) co
 
 from collections.abc import Mapping
 
-from ciuic_api.gpu_recovery import DRIVER_WANTS, RESET_SOON, Remedy
+from ciuic_api.gpu_recovery import DRAIN_AND_RESET, REQUIRED_REMEDIES, Remedy
 from ciuic_api.wire.messages import GpuFault, Report
 
 QUIET_SECONDS = 300.0
@@ -36,10 +36,12 @@ def broken(report: Report) -> str:
     for fault in sorted(report.gpu_faults, key=lambda fault: fault.xid not in BROKEN):
         if fault.xid in BROKEN:
             why, remedy = BROKEN[fault.xid]
-            return f"GPU {fault.gpu} is broken: {why} (XID {fault.xid}); {DRIVER_WANTS.get(fault.recovery, remedy)}"
-        if fault.recovery in DRIVER_WANTS:
+            return (
+                f"GPU {fault.gpu} is broken: {why} (XID {fault.xid}); {REQUIRED_REMEDIES.get(fault.recovery, remedy)}"
+            )
+        if fault.recovery in REQUIRED_REMEDIES:
             error = f" after XID {fault.xid}" if fault.xid else ""
-            return f"GPU {fault.gpu} is broken: its driver says so{error}; {DRIVER_WANTS[fault.recovery]}"
+            return f"GPU {fault.gpu} is broken: its driver says so{error}; {REQUIRED_REMEDIES[fault.recovery]}"
     return ""
 
 
@@ -51,5 +53,5 @@ def silent(report: Report) -> str:
 
 def degraded(report: Report) -> str:
     """Of the first GPU that runs on and should be reset."""
-    worn: GpuFault | None = next((fault for fault in report.gpu_faults if fault.recovery == RESET_SOON), None)
+    worn: GpuFault | None = next((fault for fault in report.gpu_faults if fault.recovery == DRAIN_AND_RESET), None)
     return f"GPU {worn.gpu} has lost a part; {Remedy.RESET} when the job is over" if worn else ""

@@ -8,7 +8,7 @@ does the silence of most pods at once, and every silence shortly after the opera
 import math
 from dataclasses import dataclass
 
-from ciuic_api.spec.watchdog import Judgement
+from ciuic_api.spec.watchdog import Detector
 from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Pod, World
 
 LOST_SECONDS = 10.0
@@ -48,7 +48,7 @@ def ring(slot: int, nodes: int) -> tuple[int, ...]:
 
 def lost_pods(world: World, seconds: float = LOST_SECONDS) -> tuple[Lost, ...]:
     """Heard by nobody for so long. None where the job wants nothing done about ranks that may live."""
-    if not world.job.ends_living_ranks(Judgement.LOST_POD):
+    if not world.job.ends_living_ranks(Detector.LOST_POD):
         return ()
     if world.hub_started_seconds_ago < RECONNECT_SECONDS:
         return ()

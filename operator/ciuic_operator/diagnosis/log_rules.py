@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_api.spec.log_rules import SHIPPED, LogAction, LogRule
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction, LogRule
 from ciuic_api.spec.watchdog import WatchdogMode
 from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
@@ -38,8 +38,8 @@ def followed(job: Job) -> tuple[LogRule, ...]:
     """The job's own, and the shipped ones whose names it does not take."""
     if not job.watchdog:
         return ()
-    own = tuple(rule for rule in job.watching.log_rules if rule.mistake is None)
-    return own + tuple(rule for rule in SHIPPED if rule.name not in {one.name for one in own})
+    own = tuple(rule for rule in job.watching.log_rules if rule.pattern_error is None)
+    return own + tuple(rule for rule in BUILTIN_RULES if rule.name not in {one.name for one in own})
 
 
 def acts(job: Job, finding: Finding) -> bool:
@@ -56,7 +56,7 @@ def said(world: World) -> Iterator[Finding]:
         (one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE_TRIGGERED), ()
     )
     for rule in followed(world.job) if reports else ():
-        if rule.waits:
+        if rule.expects_line:
             continue
         found = [
             Finding(
@@ -71,7 +71,7 @@ def said(world: World) -> Iterator[Finding]:
             for seen in report.log
             if _is_of(rule, seen) and seen.seen_seconds_ago is not None
             if not any(rank.rank == seen.rank and rank.exit_code == 0 for rank in report.ranks)
-            if rule not in SHIPPED or _stands_still(world, report, seen)
+            if rule not in BUILTIN_RULES or _stands_still(world, report, seen)
         ]
         if found:
             # Ranks print the same line at the same moment: which of them was first differs from report to report.
@@ -87,7 +87,7 @@ def unsaid(world: World) -> Iterator[Finding]:
         return
     for rule in followed(world.job):
         seen = [one for report in reports.values() for one in report.log if _is_of(rule, one)]
-        if not rule.waits or len(seen) < len(reports) or any(one.stopped for one in seen):
+        if not rule.expects_line or len(seen) < len(reports) or any(one.stopped for one in seen):
             continue
         newest = min((one.seen_seconds_ago for one in seen if one.seen_seconds_ago is not None), default=None)
         watched = min(one.watched_seconds for one in seen)

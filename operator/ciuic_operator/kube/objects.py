@@ -192,10 +192,10 @@ def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
         pod=Pod(
             name=meta.name,
             uid=meta.uid,
-            slot=names.slot_of(meta.labels.get(names.LABEL_SLOT)),
+            slot=names.parse_slot_label(meta.labels.get(names.LABEL_SLOT)),
             incarnation=_number(meta.labels.get(names.LABEL_INCARNATION)),
-            avoids=names.node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
-            hub=meta.annotations.get(names.ANNOTATION_HUB, ""),
+            avoids=names.parse_node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
+            hub=meta.annotations.get(names.ANNOTATION_AGENT_SERVER, ""),
             phase=pod.status.phase,
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,

@@ -11,7 +11,7 @@ from ciuic_api.spec.checkpoint import Checkpoint
 from ciuic_api.spec.job import Prefork
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, RdmaMode
 from ciuic_api.training import deepspeed_config
-from ciuic_api.training.compatibility import contract
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
 from ciuic_operator.core.model import Job, PodBody
@@ -54,7 +54,7 @@ def shard_bytes(job: Job) -> int:
     """Estimate of one rank's shard: fp32 parameters and two moments, 12 bytes per parameter, split over the world."""
     if job.spec.training is None:
         return 0
-    return 12 * job.spec.training.model.outline().parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
+    return 12 * job.spec.training.model.dimensions().parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
 
 
 def memory_tier_bytes(job: Job) -> int:
@@ -251,7 +251,7 @@ def _add_deepspeed(job: Job, pod: PodBody) -> None:
     """The kubelet reads the ConfigMap: the operator has no right to."""
     given = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
     if given is not None:
-        folder, _, file = deepspeed_config.FILE.rpartition("/")
+        folder, _, file = deepspeed_config.DEEPSPEED_CONFIG_PATH.rpartition("/")
         source = {"configMap": {"name": given.name, "items": [{"key": given.key, "path": file}]}}
         _mount(pod, "deepspeed", folder, source)
 
@@ -325,7 +325,7 @@ def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform
             names.LABEL_INCARNATION: str(incarnation),
         }
     )
-    metadata.setdefault("annotations", {})[names.ANNOTATION_HUB] = platform.hub
+    metadata.setdefault("annotations", {})[names.ANNOTATION_AGENT_SERVER] = platform.hub
     _allow_chaos(metadata["annotations"], platform.chaos)
     _keep_off(pod, job.keeps_off)
     _use_last(pod, job.uses_last)
@@ -404,10 +404,10 @@ def _agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig
         incarnation=incarnation,
         nodes=spec.nodes,
         ranks_per_node=spec.ranks_per_node,
-        accelerator=spec.accelerator_text,
+        accelerator=spec.serialized_accelerator,
         server_url=platform.hub_url,
         server_ca_pem=platform.hub_ca_pem,
-        compatibility_key=contract(spec.training) if spec.training else "",
+        compatibility_key=build_compatibility_key(spec.training) if spec.training else "",
         command=tuple(spec.command or ()),
         training=spec.training.to_json() if spec.training else None,
         store=store_config(job.namespace, job.name, checkpoint),

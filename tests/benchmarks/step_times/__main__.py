@@ -111,7 +111,7 @@ def section(training: Training, contenders: list[Contender], seconds: dict[str, 
         rows.append(f"| {one.name} | {mean:.3f} ({low:.3f} to {high:.3f}) | {beside} | {one.losses[0]:.4f} |")
     table = "\n".join(rows)
     whole, held = (round(number / 1e6) for number in (contenders[0].whole, contenders[0].held))
-    batch = f"{training.micro_batch_size} samples of {training.tokens_of_sample()} tokens a rank"
+    batch = f"{training.micro_batch_size} samples of {training.get_sequence_length()} tokens a rank"
     return f"""## A training step, beside other loops
 
 Made by `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()}; {load:.1f} processes wanted a core

@@ -74,7 +74,7 @@ class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     def __init__(self, training: Training) -> None:
         source = LocalFiles(Path(training.data.path))
         self._end_token = source.manifest.end_token
-        self._split = TokenSplit([source], Split.TRAIN, training.tokens_of_sample())
+        self._split = TokenSplit([source], Split.TRAIN, training.get_sequence_length())
         self._order = sample_order(self._split.sizes, training.seed, Mixture())
 
     def __len__(self) -> int:
@@ -102,7 +102,7 @@ def prepare(file: Path) -> None:
     training = Training.model_validate(fields)
     torch.manual_seed(0)
     sizes = training.model.model_copy(update={"pretrained": None})
-    config = transformers_config(sizes, training.tokens_of_sample())
+    config = transformers_config(sizes, training.get_sequence_length())
     AutoModelForCausalLM.from_config(config).save_pretrained(folder / "weights")
     file.write_text(json.dumps(training.to_json()))
 

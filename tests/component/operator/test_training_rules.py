@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.deepspeed_config import REFUSED
+from ciuic_api.training.deepspeed_config import UNSUPPORTED_KEYS
 from ciuic_api.training.spec import Training
 from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 from tests.support.processes.api_server import ApiServer
 
-REFUSED_OBJECTS = REFUSED.keys() - {"train_batch_size", "communication_data_type"}
+REFUSED_OBJECTS = UNSUPPORTED_KEYS.keys() - {"train_batch_size", "communication_data_type"}
 Json = dict[str, Any]
 LLAMA = {
     "model_type": "llama",

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.memory_estimate import estimate
+from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import with_fp8, with_fp16
@@ -150,7 +150,7 @@ def test_it_trains_and_resumes_exactly(
     assert found["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
     assert (found["kept_gathered"] > 0) == (block is FP16_BLOCK)
     assert [record["message"].startswith(remark) for record in attempt.records("remark")] == [True] * bool(remark)
-    needed = estimate(running.training.resolved(), 2, cpu=True)
+    needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
     assert found["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()
     assert losses[1] - losses[STEPS] > 0.1
@@ -167,7 +167,9 @@ def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
     from ciuic_trainer.train.base.device import Device
     from ciuic_trainer.train.engine_builder import settings
 
-    fields = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}).resolved()
+    fields = Training.model_validate(
+        {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
+    ).with_deepspeed_overrides()
     handed = settings(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
     assert not handed["bf16"]["enabled"]
     found = DeepSpeedFP16Config(**handed["fp16"])

@@ -126,7 +126,7 @@ def test_other_models_have_a_balance_loss_of_their_own() -> None:
 
 def test_a_preset_is_balanced_as_it_was_trained() -> None:
     def factor(**fields: object) -> float:
-        return Training.model_validate({"steps": 1, **fields}).balance()
+        return Training.model_validate({"steps": 1, **fields}).get_aux_loss_coefficient()
 
     assert factor() == 0
     assert factor(model={"preset": "DeepSeek-V2"}) == 0.003

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from ciuic_api.training.compatibility import contract
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
@@ -92,7 +92,9 @@ def test_the_model_is_known_from_the_manifest() -> None:
         "data": {"sources": [{"path": "/a"}, {"path": "/b"}]},
     }
     training = Training.model_validate(fields)
-    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=contract(training), shards=())
+    manifest = Manifest(
+        checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=build_compatibility_key(training), shards=()
+    )
     assert read_model(manifest).architecture() == training.model.architecture()
 
 
@@ -107,7 +109,9 @@ def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path:
     model = {"config": config, "parameters": 99999, "pretrained": str(tmp_path)}
     training = Training.model_validate({"steps": 9, "sequenceLength": 32, "model": model})
     transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
-    manifest = Manifest(checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=contract(training), shards=())
+    manifest = Manifest(
+        checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=build_compatibility_key(training), shards=()
+    )
     assert transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 

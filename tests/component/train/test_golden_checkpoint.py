@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.training.compatibility import contract
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
@@ -39,7 +39,9 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
     context: ForkServerContext, store: Store, tmp_path: Path, world_size: int
 ) -> None:
     with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
-        run = CheckpointRepository(store, PREFIX, world_size=world_size, compatibility_key=contract(running.training))
+        run = CheckpointRepository(
+            store, PREFIX, world_size=world_size, compatibility_key=build_compatibility_key(running.training)
+        )
         pod_tier.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
         attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_places, {}))
         assert attempt.wait() == (0,) * world_size, attempt.outputs()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.compatibility import contract
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -123,7 +123,7 @@ def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tm
         assert call(context, run_import, s3.environment(), arguments) is None
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)
 
-        checkpoint, fits = CheckpointId(STEPS, 1), contract(running.training)
+        checkpoint, fits = CheckpointId(STEPS, 1), build_compatibility_key(running.training)
         run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=fits)
         for rank in (0, 1):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
@@ -163,6 +163,8 @@ def test_stages_below_3(
     options = ("--endpoint", s3.endpoint, "--region", "us-east-1", "--path-style")
     arguments = (str(saved), str(file), f"s3://{s3.bucket}/{RUN}", *options)
     assert call(context, run_import, s3.environment(), arguments) is None
-    run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=contract(running.training))
+    run = CheckpointRepository(
+        Store(s3.config()), RUN, world_size=2, compatibility_key=build_compatibility_key(running.training)
+    )
     shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank).chunks) for rank in (0, 1)]
     assert call(context, differing, saved, shards) == []

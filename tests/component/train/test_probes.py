@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.accelerators import Vendor, text_of
+from ciuic_api.accelerators import Vendor, serialize_vendor
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.rank_env import RankEnv
@@ -40,7 +40,7 @@ def plugin_is_imported(folder: Path) -> bool:
     (folder / "its_plugin.py").touch()
     sys.path.append(str(folder))
     row = Vendor(resource=None, backend="gloo", device="cpu", interface_env=(), plugin="its_plugin")
-    open_device(replace(alone(folder), accelerator=text_of(row)), deterministic=False)
+    open_device(replace(alone(folder), accelerator=serialize_vendor(row)), deterministic=False)
     return "its_plugin" in sys.modules
 
 
@@ -73,7 +73,7 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
     from ciuic_trainer.train.model.precision import choose
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
-    training = Training.model_validate({"steps": 1, "precision": precision}).resolved()
+    training = Training.model_validate({"steps": 1, "precision": precision}).with_deepspeed_overrides()
     found = choose(training, Device(torch.device(kind, 0), module, ""))
     return found.name, " ".join(found.remarks)
 
@@ -124,7 +124,9 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: False
     device = Device(torch.device("cpu"), torch.cpu, "gloo")
-    training = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}).resolved()
+    training = Training.model_validate(
+        {"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}
+    ).with_deepspeed_overrides()
     chosen = choose(training, device)
     return chosen.name, settings(training, chosen.dtype, device)["fp16"]["enabled"], chosen.remarks
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.accelerators import text_of
+from ciuic_api.accelerators import serialize_vendor
 from ciuic_api.spec.job import CustomAccelerator
-from ciuic_api.training.memory_estimate import estimate
+from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.patches import print_state_bytes
 from tests.component.train.test_training import training
@@ -49,7 +49,7 @@ def recorded(
     once = {"gradientAccumulation": 1, "accumulation": {}, "eval": {"everySteps": 0}}
     usual = once | {"model": MODEL, "sequenceLength": 128}
     fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **usual | CASES[request.param])
-    row = text_of(CustomAccelerator(device="cpu", backend="gloo").vendor())
+    row = serialize_vendor(CustomAccelerator(device="cpu", backend="gloo").vendor())
     with job(context, tmp_path_factory.mktemp("profile"), fields) as running:
         attempt = running.start(1, patch=print_state_bytes, accelerator=row, job="n/j")
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -83,7 +83,7 @@ def test_the_estimate_of_memory_is_what_was_needed(recorded: tuple[Job, Attempt]
     for event in events(attempt):
         now += event["args"]["Bytes"] if event["name"] == "[memory]" else 0
         most = max(most, now)
-    needed = estimate(running.training.resolved(), 2, cpu=True)
+    needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
     assert needed.device == pytest.approx(int(kept) + most, rel=0.25), (needed, int(kept), most)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.training.memory_estimate import FILLED_BY_AUTO, SHORTEST_SEQUENCE, estimate
+from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, MIN_AUTO_SEQUENCE_LENGTH, estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
 
@@ -35,10 +35,10 @@ def test_it_is_found_once(context: ForkServerContext, data: Path, tmp_path: Path
         "eval": {"everySteps": 0},
     }
     with job(context, tmp_path, training, memory_every=2) as running:
-        shortest = estimate(running.training, RANKS, cpu=True).device
-        first = running.start(1, patch=partial(one_has_little, int(RANKS * 1.01 * shortest / FILLED_BY_AUTO)))
+        shortest = estimate_memory(running.training, RANKS, cpu=True).device
+        first = running.start(1, patch=partial(one_has_little, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION)))
         assert first.wait() == (0, 0), first.outputs()
-        assert f" 1 samples of {SHORTEST_SEQUENCE} tokens at once" in first.output(0)
+        assert f" 1 samples of {MIN_AUTO_SEQUENCE_LENGTH} tokens at once" in first.output(0)
         later = running.start(2, restore=CheckpointId(2, 1))
         assert later.wait() == (0, 0), later.outputs()
         losses = first.losses()

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.compatibility import contract
-from ciuic_api.training.learning_rate import bands, learning_rate, warmup_steps
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.learning_rate import compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
@@ -79,12 +79,12 @@ def test_every_step_is_logged_once_and_alike_by_all_ranks(clean: tuple[Job, Atte
 
 def test_each_step_has_its_planned_rate_times_what_the_controllers_say(clean: tuple[Job, Attempt]) -> None:
     plan, layers = clean[0].training.learning_rate, 3
-    warmups = [warmup_steps(plan, band, layers) for band in bands(plan, layers)]
+    warmups = [compute_warmup_steps(plan, band, layers) for band in group_layers(plan, layers)]
     annealed = {record["step"]: record["factor"] for record in clean[1].records("annealed")}
     by_annealing = 1.0
     for record in clean[1].records("step"):
         step, by_accumulation = record["step"], math.sqrt(record["micro_steps"] / 2)
-        planned = [learning_rate(plan, step, STEPS, warmup) for warmup in warmups]
+        planned = [compute_learning_rate(plan, step, STEPS, warmup) for warmup in warmups]
         expected = [rate * by_accumulation * by_annealing for rate in (min(planned), max(planned))]
         assert [record["learning_rate_lowest"], record["learning_rate"]] == pytest.approx(expected), step
         by_annealing = annealed.get(step, by_annealing)
@@ -201,7 +201,7 @@ def rate_factor_without_adaptive() -> float:
 
     state, changed = TrainState(step=9, annealing=Annealing(factor=0.5)), Training(steps=99)
     apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
-    return compute_lr_factor(state, changed, changed.micro_steps())
+    return compute_lr_factor(state, changed, changed.get_micro_steps())
 
 
 def best_before_and_after() -> list[float | None]:
@@ -282,7 +282,7 @@ def test_a_checkpoint_that_does_not_fit_is_refused(
     newest = clean[0].newest()
     with job(context, tmp_path, training(data)) as running:
         bring(running, newest, shards(clean[0], newest), altered)
-        refused = running.start(2, restore=newest, contract=contract(clean[0].training))
+        refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
         assert refused.wait() == (1, 1), refused.outputs()
     assert sentence in refused.output(0)
 
@@ -296,7 +296,7 @@ def test_the_rank_whose_part_is_damaged_tells_its_agent(
     other_value(memoryview(held[1]))
     with job(context, tmp_path, training(data)) as running:
         bring(running, newest, held)
-        refused = running.start(2, restore=newest, contract=contract(clean[0].training))
+        refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
         receiver = messages.bind(refused.folder / "messages")
         assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
         told = [one for one in all_of(receiver) if isinstance(one, messages.RestoreFailed)]

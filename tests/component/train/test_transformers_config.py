@@ -29,8 +29,8 @@ def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, bill
     model = Model(preset=preset)
     with torch.device("meta"):
         built = AutoModelForCausalLM.from_config(transformers_config(model, 4096))
-    assert model.outline().parameters == sum(parameter.numel() for parameter in built.parameters())
-    assert model.outline().parameters == pytest.approx(billions * 1e9, rel=0.01)
+    assert model.dimensions().parameters == sum(parameter.numel() for parameter in built.parameters())
+    assert model.dimensions().parameters == pytest.approx(billions * 1e9, rel=0.01)
 
 
 def test_deepseek_v3_is_the_published_one() -> None:

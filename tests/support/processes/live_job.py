@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
-from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, slot_of, token_audience
+from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, parse_slot_label, token_audience
 from ciuic_api.wire.messages import AgentState
 from tests.support.fakes.agent import PretendAgent, config_of
 from tests.support.processes.api_client import ApiReader, reader
@@ -87,7 +87,9 @@ class LiveJob:
         config = config_of(pod)
         labels = pod["metadata"]["labels"]
         assert int(labels[LABEL_INCARNATION]) == config.incarnation
-        return PretendAgent(config=config, token=self.token(pod_name, **changes), slot=slot_of(labels[LABEL_SLOT]))
+        return PretendAgent(
+            config=config, token=self.token(pod_name, **changes), slot=parse_slot_label(labels[LABEL_SLOT])
+        )
 
     def token(self, pod_name: str, audience: str = "") -> str:
         """Of the pod's agent, as a kubelet gets it."""

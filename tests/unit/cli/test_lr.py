@@ -13,7 +13,7 @@ import yaml
 from PIL import Image, ImageColor
 from typer.testing import CliRunner
 
-from ciuic_api.training.learning_rate import learning_rate
+from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
 from ciuic_cli.common.errors import CliError
@@ -47,7 +47,7 @@ def test_the_series_are_the_rates_of_the_trainer() -> None:
     assert [series.label for series in found.series] == ["layer 1", "layer 3", "layer 4"]
     for series, warmup in zip(found.series, (10, 30, 40), strict=True):
         for step, value in zip(found.steps, series.values, strict=True):
-            assert value == learning_rate(chosen.learning_rate, step, 100, warmup)
+            assert value == compute_learning_rate(chosen.learning_rate, step, 100, warmup)
     assert found.at(20) == pytest.approx((found.series[0].values[found.steps.index(20)], 20 / 30, 20 / 40))
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-from ciuic_api.spec.loader import documents
+from ciuic_api.spec.loader import load_documents
 from ciuic_cli.commands.submit import explain, memory, read, training
 from ciuic_cli.common.errors import CliError, Refused
 from tests.support import ROOT
@@ -58,7 +58,7 @@ def test_numbers_are_read_as_kubectl_reads_them() -> None:
 )
 def test_values_are_what_kubectl_makes_of_them(written: str, value: object) -> None:
     """As `kubectl annotate --local -o json` printed them: runs are named by their day."""
-    assert documents(f"a: {written}") == [{"a": value}]
+    assert load_documents(f"a: {written}") == [{"a": value}]
 
 
 def test_what_auto_will_take_is_not_known() -> None:

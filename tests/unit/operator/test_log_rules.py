@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_api.spec.log_rules import SHIPPED, LogRule
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogRule
 from ciuic_api.spec.patterns import compile_pattern
 
 
@@ -19,9 +19,9 @@ from ciuic_api.spec.patterns import compile_pattern
 )
 def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: str, error: str) -> None:
     rule = LogRule.model_validate({"name": "bad", "pattern": "fine", "recurEverySeconds": 9, field: pattern})
-    assert rule.mistake is not None
-    assert rule.mistake.startswith(f"watchdog.logRules[].{field} of rule bad is {pattern}, ")
-    assert error in rule.mistake
+    assert rule.pattern_error is not None
+    assert rule.pattern_error.startswith(f"watchdog.logRules[].{field} of rule bad is {pattern}, ")
+    assert error in rule.pattern_error
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: s
     ],
 )
 def test_what_people_write_is_followed(pattern: str) -> None:
-    assert LogRule(name="fine", pattern=pattern).mistake is None
+    assert LogRule(name="fine", pattern=pattern).pattern_error is None
 
 
 @pytest.mark.parametrize(
@@ -77,5 +77,5 @@ def test_what_people_write_is_followed(pattern: str) -> None:
     ],
 )
 def test_lines_that_libraries_print_are_known(line: str, name: str | None) -> None:
-    assert [rule.name for rule in SHIPPED if compile_pattern(rule.pattern)(line)] == ([name] if name else [])
-    assert not any(rule.mistake for rule in SHIPPED)
+    assert [rule.name for rule in BUILTIN_RULES if compile_pattern(rule.pattern)(line)] == ([name] if name else [])
+    assert not any(rule.pattern_error for rule in BUILTIN_RULES)

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.accumulation import Accumulation, micro_steps, rate_factor
-from ciuic_api.training.learning_rate import learning_rate
+from ciuic_api.training.accumulation import Accumulation, compute_micro_steps, compute_rate_factor
+from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_series import plan
 
@@ -27,36 +27,39 @@ def accumulation(**fields: Any) -> Accumulation:
     ],
 )
 def test_by_step_with_its_defaults(base: int, completed: int, count: int) -> None:
-    assert micro_steps(base, accumulation(), completed) == count
+    assert compute_micro_steps(base, accumulation(), completed) == count
 
 
 def test_no_micro_step_is_lost_to_rounding() -> None:
     """25 times 1.16 is a little less than 29 to a computer."""
-    assert micro_steps(25, accumulation(stages=[{"fromStep": 1, "factor": 1.16}]), 1) == 29
+    assert compute_micro_steps(25, accumulation(stages=[{"fromStep": 1, "factor": 1.16}]), 1) == 29
 
 
 def test_fixed_looks_at_no_stage() -> None:
-    assert micro_steps(8, Accumulation(), 10**6) == 8
+    assert compute_micro_steps(8, Accumulation(), 10**6) == 8
 
 
 def test_stages_of_ones_own() -> None:
     chosen = accumulation(stages=[{"fromStep": 2, "factor": 0.1}, {"fromStep": 4, "factor": 3}])
-    assert [micro_steps(4, chosen, completed) for completed in range(6)] == [4, 4, 1, 1, 12, 12]
+    assert [compute_micro_steps(4, chosen, completed) for completed in range(6)] == [4, 4, 1, 1, 12, 12]
 
 
 def test_by_step_begins_with_eight() -> None:
     def counts(**fields: Any) -> list[int]:
         training = Training.model_validate({"steps": 9999, "accumulation": {"mode": "ByStep"}} | fields)
-        return [micro_steps(training.micro_steps(), training.accumulation, step) for step in (999, 1000, 4999, 5000)]
+        return [
+            compute_micro_steps(training.get_micro_steps(), training.accumulation, step)
+            for step in (999, 1000, 4999, 5000)
+        ]
 
     assert counts() == [8, 12, 12, 16] and counts(gradientAccumulation=2) == [2, 3, 3, 4]
-    assert Training(steps=1).micro_steps() == 1
+    assert Training(steps=1).get_micro_steps() == 1
 
 
 @pytest.mark.parametrize(("scaling", "factor"), [("None", 1.0), ("SquareRoot", 2.0), ("Linear", 4.0)])
 def test_the_rate_follows(scaling: str, factor: float) -> None:
-    assert rate_factor(8, accumulation(rateScaling=scaling), 32) == factor
-    assert rate_factor(8, accumulation(rateScaling=scaling), 8) == 1.0
+    assert compute_rate_factor(8, accumulation(rateScaling=scaling), 32) == factor
+    assert compute_rate_factor(8, accumulation(rateScaling=scaling), 8) == 1.0
 
 
 def test_what_is_drawn_before_is_what_the_trainer_will_do() -> None:
@@ -64,4 +67,4 @@ def test_what_is_drawn_before_is_what_the_trainer_will_do() -> None:
     training = Training.model_validate({"steps": 100, "gradientAccumulation": 2, "accumulation": fields})
     found = plan(training, points=100)
     for step, factor in ((50, 1), (51, 2)):
-        assert found.at(step)[0] == learning_rate(training.learning_rate, step, 100, 10) * factor
+        assert found.at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor

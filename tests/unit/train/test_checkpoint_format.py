@@ -6,7 +6,7 @@ import zlib
 import msgspec
 import pytest
 
-from ciuic_api.training.compatibility import contract
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Owner
@@ -24,13 +24,18 @@ SHARD = memoryview((RUN_DIRECTORY / f"steps/{CHECKPOINT}/rank-00000").read_bytes
 
 
 def test_golden_key_matches_the_job() -> None:
-    assert read_manifest(MANIFEST, CHECKPOINT).compatibility_key == contract(Training.model_validate(training_spec()))
+    assert read_manifest(MANIFEST, CHECKPOINT).compatibility_key == build_compatibility_key(
+        Training.model_validate(training_spec())
+    )
 
 
 def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
     config = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "head_dim": None}
     spec = training_spec() | {"model": {"config": config, "parameters": 9, "pretrained": "/model"}}
-    assert json.loads(contract(Training.model_validate(spec)))["model"] == {"config": config, "pretrained": "/model"}
+    assert json.loads(build_compatibility_key(Training.model_validate(spec)))["model"] == {
+        "config": config,
+        "pretrained": "/model",
+    }
 
 
 def test_checksums_use_the_block_size_of_the_manifest() -> None:

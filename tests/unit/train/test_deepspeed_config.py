@@ -5,13 +5,13 @@ from typing import Any
 import pydantic
 import pytest
 
-from ciuic_api.training.deepspeed_config import REFUSED, ZERO_REFUSED, DeepSpeed
+from ciuic_api.training.deepspeed_config import UNSUPPORTED_KEYS, UNSUPPORTED_ZERO_KEYS, DeepSpeed
 from ciuic_api.training.spec import Training
 from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 
 
 def resolved(block: dict[str, Any], **fields: Any) -> Training:
-    return Training.model_validate({"steps": 5, "deepspeed": block, **fields}).resolved()
+    return Training.model_validate({"steps": 5, "deepspeed": block, **fields}).with_deepspeed_overrides()
 
 
 @pytest.mark.parametrize(
@@ -33,27 +33,27 @@ def test_keys_replace_fields(block: dict[str, Any], field: str, value: Any) -> N
 
 def test_without_the_block_nothing_changes() -> None:
     training = Training.model_validate({"steps": 5})
-    assert training.resolved() is training
+    assert training.with_deepspeed_overrides() is training
 
 
 def test_what_is_passed_through() -> None:
-    assert DeepSpeed.model_validate(FP8_BLOCK).passed_through() == {
+    assert DeepSpeed.model_validate(FP8_BLOCK).passthrough_config() == {
         "zero_optimization": {"stage": 3, "offload_param": {"device": "cpu", "pin_memory": False}}
     }
     zero = FP16_BLOCK["zero_optimization"]
-    passed = DeepSpeed.model_validate(FP16_BLOCK).passed_through()
+    passed = DeepSpeed.model_validate(FP16_BLOCK).passthrough_config()
     assert passed == {"zero_optimization": zero, "steps_per_print": 2000, "wall_clock_breakdown": False}
     assert isinstance(passed["zero_optimization"]["reduce_bucket_size"], int), "DeepSpeed wants whole numbers"
 
 
-@pytest.mark.parametrize("key", REFUSED)
+@pytest.mark.parametrize("key", UNSUPPORTED_KEYS)
 def test_refused_keys_say_what_to_do_instead(key: str) -> None:
     value: Any = {"train_batch_size": 32, "communication_data_type": "fp32"}.get(key, {"type": "x"})
     with pytest.raises(pydantic.ValidationError, match=f"training.deepspeed.{key} is refused: .*(remove it|enable)"):
         DeepSpeed.model_validate({key: value})
 
 
-@pytest.mark.parametrize("key", ZERO_REFUSED)
+@pytest.mark.parametrize("key", UNSUPPORTED_ZERO_KEYS)
 def test_so_do_those_of_zero(key: str) -> None:
     with pytest.raises(pydantic.ValidationError, match=rf"zero_optimization.{key} is refused: .*remove it"):
         DeepSpeed.model_validate({"zero_optimization": {key: True}})

@@ -5,7 +5,14 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.learning_rate import Band, LearningRate, ReduceOnPlateau, bands, learning_rate, warmup_steps
+from ciuic_api.training.learning_rate import (
+    LayerGroup,
+    LearningRate,
+    ReduceOnPlateau,
+    compute_learning_rate,
+    compute_warmup_steps,
+    group_layers,
+)
 from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
 
 STEPS = 110
@@ -34,49 +41,51 @@ def config(**fields: Any) -> LearningRate:
     ],
 )
 def test_rate(schedule: str, step: int, rate: float) -> None:
-    assert learning_rate(config(schedule=schedule), step, STEPS, warmup=10) == pytest.approx(rate)
+    assert compute_learning_rate(config(schedule=schedule), step, STEPS, warmup=10) == pytest.approx(rate)
 
 
 @pytest.mark.parametrize("schedule", ["Cosine", "QuarterCosine"])
 def test_it_rises_then_falls(schedule: str) -> None:
-    rates = [learning_rate(config(schedule=schedule), step, STEPS, warmup=10) for step in range(1, 111)]
+    rates = [compute_learning_rate(config(schedule=schedule), step, STEPS, warmup=10) for step in range(1, 111)]
     assert rates[:10] == sorted(rates[:10]) and rates[9:] == sorted(rates[9:], reverse=True)
 
 
 def test_without_warmup() -> None:
-    assert learning_rate(config(minRatio=0), 1, steps=1, warmup=0) == pytest.approx(0.0)
-    assert learning_rate(config(minRatio=0), 1, steps=1000, warmup=0) == pytest.approx(1.0, abs=1e-4)
+    assert compute_learning_rate(config(minRatio=0), 1, steps=1, warmup=0) == pytest.approx(0.0)
+    assert compute_learning_rate(config(minRatio=0), 1, steps=1000, warmup=0) == pytest.approx(1.0, abs=1e-4)
 
 
 def test_a_warmup_longer_than_the_training() -> None:
-    assert learning_rate(config(), 50, steps=50, warmup=100) == pytest.approx(0.5)
+    assert compute_learning_rate(config(), 50, steps=50, warmup=100) == pytest.approx(0.5)
 
 
 def test_layers_warm_up_one_after_the_other() -> None:
     """w_i = i * total / layers, and the schedule of each begins at its own w_i."""
     chosen = config(warmup="LayerWise", warmupSteps=40)
-    assert bands(chosen, 4) == (Band(1, 1), Band(2, 2), Band(3, 3), Band(4, 4))
-    warmups = [warmup_steps(chosen, band, 4) for band in bands(chosen, 4)]
+    assert group_layers(chosen, 4) == (LayerGroup(1, 1), LayerGroup(2, 2), LayerGroup(3, 3), LayerGroup(4, 4))
+    warmups = [compute_warmup_steps(chosen, band, 4) for band in group_layers(chosen, 4)]
     assert warmups == [10, 20, 30, 40]
-    assert [learning_rate(chosen, 10, STEPS, warmup) for warmup in warmups] == pytest.approx([1, 1 / 2, 1 / 3, 1 / 4])
-    later = [learning_rate(chosen, 60, STEPS, warmup) for warmup in warmups]
+    assert [compute_learning_rate(chosen, 10, STEPS, warmup) for warmup in warmups] == pytest.approx(
+        [1, 1 / 2, 1 / 3, 1 / 4]
+    )
+    later = [compute_learning_rate(chosen, 60, STEPS, warmup) for warmup in warmups]
     assert later[0] == pytest.approx(0.5) and later == sorted(later) and len({*later}) == 4
-    assert {learning_rate(chosen, STEPS, STEPS, warmup) for warmup in warmups} == {0.1}
+    assert {compute_learning_rate(chosen, STEPS, STEPS, warmup) for warmup in warmups} == {0.1}
 
 
 def test_a_uniform_warmup_has_one_band() -> None:
-    assert bands(config(), 61) == (Band(1, 61),)
-    assert warmup_steps(config(), Band(1, 61), 61) == 10
+    assert group_layers(config(), 61) == (LayerGroup(1, 61),)
+    assert compute_warmup_steps(config(), LayerGroup(1, 61), 61) == 10
 
 
 @pytest.mark.parametrize("layers", [1, 3, 16, 17, 61, 512])
 def test_bands_hold_every_layer_once_and_make_32_groups_at_most(layers: int) -> None:
-    found = bands(config(warmup="LayerWise"), layers)
+    found = group_layers(config(warmup="LayerWise"), layers)
     assert [layer for band in found for layer in range(band.first, band.last + 1)] == list(range(1, layers + 1))
     assert 2 * len(found) <= 32
     sizes = {band.last - band.first + 1 for band in found}
     assert max(sizes) - min(sizes) <= 1
-    assert warmup_steps(config(warmup="LayerWise"), found[-1], layers) == 10
+    assert compute_warmup_steps(config(warmup="LayerWise"), found[-1], layers) == 10
 
 
 ADAPTIVE = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floor=0.2)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.accumulation import Accumulation, micro_steps
+from ciuic_api.training.accumulation import Accumulation, compute_micro_steps
 from ciuic_trainer.train.optim.dynamic_accumulation import Load, LoadState, after, numbers
 
 IDLE, BUSY = Load(40, 50), Load(60, 50)
@@ -30,13 +30,13 @@ def test_the_load_decides(loads: list[Load], counts: list[int]) -> None:
     state, found = LoadState(), []
     for load in loads:
         state = after(state, load)
-        found.append(micro_steps(4, DYNAMIC, 0, state.factor))
+        found.append(compute_micro_steps(4, DYNAMIC, 0, state.factor))
     assert found == counts
 
 
 def test_what_is_changed_while_the_job_is_suspended_holds() -> None:
-    assert micro_steps(8, DYNAMIC, 9, by_load=2.0) == 16, "another gradientAccumulation"
-    assert micro_steps(8, Accumulation(), 9, by_load=2.0) == 8, "another mode"
+    assert compute_micro_steps(8, DYNAMIC, 9, load_factor=2.0) == 16, "another gradientAccumulation"
+    assert compute_micro_steps(8, Accumulation(), 9, load_factor=2.0) == 8, "another mode"
 
 
 @pytest.mark.parametrize(

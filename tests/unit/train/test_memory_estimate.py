@@ -5,22 +5,29 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.training.memory_estimate import GIB, Room, estimate, fitted, problem, too_large
+from ciuic_api.training.memory_estimate import (
+    GIB,
+    MemoryBudget,
+    estimate_memory,
+    find_memory_error,
+    find_model_size_error,
+    resolve_auto_sizes,
+)
 from ciuic_api.training.spec import Training
 
 
 def training(**fields: Any) -> Training:
     lite = {"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096}
-    return Training.model_validate(lite | fields).resolved()
+    return Training.model_validate(lite | fields).with_deepspeed_overrides()
 
 
-def room(device: int, host: int = 1000) -> Room:
+def room(device: int, host: int = 1000) -> MemoryBudget:
     """In GiB."""
-    return Room(host=host * GIB, device=device * GIB)
+    return MemoryBudget(host=host * GIB, device=device * GIB)
 
 
 def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
-    few, many = (estimate(training(), ranks, cpu=False) for ranks in (8, 64))
+    few, many = (estimate_memory(training(), ranks, cpu=False) for ranks in (8, 64))
     assert few.optimizer == pytest.approx(8 * many.optimizer) == pytest.approx(12 * 15.7e9 / 8, rel=0.01)
     assert few.activations == many.activations
 
@@ -28,7 +35,7 @@ def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
 def test_long_samples_need_a_mask_for_their_documents() -> None:
     """A quarter of the samples, each four times as long, are as many tokens."""
     short, long = (
-        estimate(training(microBatchSize=samples, sequenceLength=length), 8, cpu=False)
+        estimate_memory(training(microBatchSize=samples, sequenceLength=length), 8, cpu=False)
         for samples, length in ((4, 8192), (1, 32768))
     )
     assert long.device - short.device == 3 * (32768**2 - 4 * 8192**2)
@@ -36,7 +43,7 @@ def test_long_samples_need_a_mask_for_their_documents() -> None:
 
 def test_the_rank_with_the_most_samples_counts() -> None:
     even, uneven = (
-        estimate(training(microBatchSize=samples, **weights), 2, cpu=False)
+        estimate_memory(training(microBatchSize=samples, **weights), 2, cpu=False)
         for samples, weights in ((6, {}), (4, {"rankWeights": [3, 1]}))
     )
     assert even == uneven
@@ -44,7 +51,9 @@ def test_the_rank_with_the_most_samples_counts() -> None:
 
 def test_offload_moves_it_to_the_host() -> None:
     here, host, disk = (
-        estimate(training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": device}}}), 8, cpu=False)
+        estimate_memory(
+            training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": device}}}), 8, cpu=False
+        )
         for device in ("none", "cpu", "nvme")
     )
     assert host.optimizer == host.gradients == here.on_host == here.on_disk == host.on_disk == 0
@@ -54,71 +63,75 @@ def test_offload_moves_it_to_the_host() -> None:
 
 def test_below_stage_3_each_rank_has_all_weights() -> None:
     two = training(deepspeed={"zero_optimization": {"stage": 2}})
-    gathered, whole = (estimate(fields, 8, cpu=False) for fields in (training(), two))
+    gathered, whole = (estimate_memory(fields, 8, cpu=False) for fields in (training(), two))
     assert whole.weights - gathered.weights == pytest.approx(2 * 15.7e9, rel=0.01)
     assert (whole.optimizer, whole.gradients) == (gathered.optimizer, gathered.gradients)
-    assert " or stage: 3 in training.deepspeed.zero_optimization or " in (problem(two, 8, room(80)) or "")
+    assert " or stage: 3 in training.deepspeed.zero_optimization or " in (find_memory_error(two, 8, room(80)) or "")
     both = "with stage: 3, offload_optimizer: {device: cpu} in training.deepspeed.zero_optimization"
-    assert both in (problem(two, 8, room(40)) or "")
+    assert both in (find_memory_error(two, 8, room(40)) or "")
 
 
 def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> None:
     v3 = {"model": {"preset": "DeepSeek-V3"}, "microBatchSize": 1}
-    whole, shared = (estimate(training(expertParallel=size, **v3), 512, cpu=False) for size in (1, 8))
+    whole, shared = (estimate_memory(training(expertParallel=size, **v3), 512, cpu=False) for size in (1, 8))
     experts = 2 * 2 * 256 * 3 * 7168 * 2048  # their gradients as well
     assert whole.gathered - shared.gathered == experts * 7 // 8
     assert whole.optimizer == shared.optimizer
 
 
 def test_what_would_fit_is_named() -> None:
-    assert problem(training(), 64, room(80)) is None
-    sentence = problem(training(), 8, room(40)) or ""
+    assert find_memory_error(training(), 64, room(80)) is None
+    sentence = find_memory_error(training(), 8, room(40)) or ""
     assert "and a rank has 40.00 GiB on its device; it would fit with " in sentence
     assert "offload_optimizer: {device: cpu}" in sentence and " or 32 ranks instead of 8" in sentence
-    assert "more ranks with more memory" in (problem(training(), 2, room(1)) or "")
+    assert "more ranks with more memory" in (find_memory_error(training(), 2, room(1)) or "")
 
 
 def test_what_is_offloaded_must_fit_into_the_host() -> None:
     """15.7 billion parameters on 8 ranks: 36.6 GiB of each rank are offloaded."""
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
-    assert problem(offloads, 8, room(40, host=37)) is None
-    sentence = problem(offloads, 8, room(40, host=36)) or ""
+    assert find_memory_error(offloads, 8, room(40, host=37)) is None
+    sentence = find_memory_error(offloads, 8, room(40, host=36)) or ""
     assert "; on the host 36.57 GiB, and a rank has 36.00 GiB of its host's memory; it would fit with " in sentence
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in sentence and " or 16 ranks instead of 8" in sentence
     )
-    assert "no offload in training.deepspeed" in (problem(offloads, 8, room(80, host=36)) or "")
-    both = problem(offloads, 8, room(20, host=36)) or ""
+    assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, room(80, host=36)) or "")
+    both = find_memory_error(offloads, 8, room(20, host=36)) or ""
     assert ", and a rank has 20.00 GiB on its device and 36.00 GiB of its host's memory; " in both
 
 
 def test_offload_is_proposed_only_where_the_host_has_room() -> None:
-    assert "{device: cpu}" in (problem(training(), 8, room(40, host=37)) or "")
-    assert "{device: cpu}" not in (problem(training(), 8, room(40, host=36)) or "")
+    assert "{device: cpu}" in (find_memory_error(training(), 8, room(40, host=37)) or "")
+    assert "{device: cpu}" not in (find_memory_error(training(), 8, room(40, host=36)) or "")
 
 
 def test_on_a_cpu_all_of_it_is_in_one_memory() -> None:
-    whole = estimate(training(), 8, cpu=True)
-    assert problem(training(), 8, Room(host=whole.device)) is None
-    sentence = problem(training(), 8, Room(host=whole.device - 1)) or ""
+    whole = estimate_memory(training(), 8, cpu=True)
+    assert find_memory_error(training(), 8, MemoryBudget(host=whole.device)) is None
+    sentence = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
     assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", sentence), sentence
-    assert "and a rank has 1.00 GiB; choose a smaller" in (problem(training(), 8, Room(host=GIB)) or "")
+    assert "and a rank has 1.00 GiB; choose a smaller" in (
+        find_memory_error(training(), 8, MemoryBudget(host=GIB)) or ""
+    )
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
-    assert problem(offloads, 8, Room(host=whole.device)) is not None, "nothing is gained, and gradients are there twice"
+    assert find_memory_error(offloads, 8, MemoryBudget(host=whole.device)) is not None, (
+        "nothing is gained, and gradients are there twice"
+    )
 
 
 def test_shorter_samples_are_named_where_one_is_too_much() -> None:
-    sentence = problem(training(sequenceLength=131072), 64, room(40)) or ""
+    sentence = find_memory_error(training(sequenceLength=131072), 64, room(40)) or ""
     assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in sentence
 
 
 @pytest.mark.parametrize(("gibibytes", "at_once"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
 def test_auto_divides_the_samples_of_a_step_by_memory(gibibytes: int, at_once: int) -> None:
     asked = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
-    found = fitted(asked, 16, room(gibibytes), longest=10**6)
+    found = resolve_auto_sizes(asked, 16, room(gibibytes), longest=10**6)
     assert found.micro_batch_size == at_once
     assert (found.gradient_accumulation, found.eval.batches) == (24 // at_once, 3 * 24 // at_once)
-    assert fitted(found, 16, room(1), longest=10**6) is found, "a number is left alone"
+    assert resolve_auto_sizes(found, 16, room(1), longest=10**6) is found, "a number is left alone"
 
 
 LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_hidden_layers": 32}
@@ -139,13 +152,13 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
 )
 def test_auto_takes_the_longest_samples(model: dict[str, Any], longest: int, gibibytes: int, length: int) -> None:
     asked = training(model=model, sequenceLength="auto", microBatchSize="auto", gradientAccumulation=8)
-    found = fitted(asked, 16, room(gibibytes), longest)
+    found = resolve_auto_sizes(asked, 16, room(gibibytes), longest)
     assert found.sequence_length == length
 
 
 def test_large_mixtures_need_expert_parallelism() -> None:
-    sentence = too_large(training(model={"preset": "DeepSeek-V3"}), 512) or ""
+    sentence = find_model_size_error(training(model={"preset": "DeepSeek-V3"}), 512) or ""
     assert sentence.startswith("training.model has 671 billion parameters: above 30 it needs expert parallelism")
-    assert too_large(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
-    assert too_large(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
-    assert too_large(training(), 8) is None
+    assert find_model_size_error(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
+    assert find_model_size_error(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
+    assert find_model_size_error(training(), 8) is None

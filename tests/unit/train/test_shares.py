@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_api.training.memory_estimate import divided
+from ciuic_api.training.memory_estimate import split_samples
 
 
 @pytest.mark.parametrize(
@@ -20,11 +20,11 @@ from ciuic_api.training.memory_estimate import divided
     ],
 )
 def test_shares(total: int, weights: tuple[int, ...], expected: tuple[int, ...]) -> None:
-    assert divided(total, weights) == expected
+    assert split_samples(total, weights) == expected
 
 
 def test_nothing_is_lost() -> None:
     for total in range(5, 60):
         for weights in ((1, 2, 3, 4, 5), (7, 7, 7, 1, 1), (1, 1, 1, 1, 1)):
-            found = divided(total, weights)
+            found = split_samples(total, weights)
             assert sum(found) == total and min(found) >= 1

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ciuic_api.training.compatibility import difference
+from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, trace_lineage
 from ciuic_api.wire.messages import Owner, RetentionPolicy
 from ciuic_trainer.storage.s3 import (
@@ -336,7 +336,7 @@ class CheckpointRepository:
         Raises Damaged or Missing, either immediately or while the stream is read.
         """
         manifest = self.get_manifest(checkpoint)
-        if mismatch := difference(manifest.compatibility_key, self._compatibility_key):
+        if mismatch := describe_key_difference(manifest.compatibility_key, self._compatibility_key):
             raise DamagedCheckpointError(f"it is incompatible with this job: {mismatch}")
         reader = self.open_reader(manifest, is_needed)
         if manifest.world_size == self._world_size:

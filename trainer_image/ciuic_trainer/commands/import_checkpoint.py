@@ -18,8 +18,8 @@ import torch
 
 from ciuic_api import KIND
 from ciuic_api.schema import without_nulls
-from ciuic_api.spec.loader import documents
-from ciuic_api.training.compatibility import contract
+from ciuic_api.spec.loader import load_documents
+from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
@@ -80,13 +80,13 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
     data = " ".join(read_manifest(source).digest() for source in sources)
     saved = DeepSpeedCheckpoint(_resolve_tag(options.directory, options.tag))
     _require_model(saved.layout, training)
-    key = contract(training)
+    key = build_compatibility_key(training)
     run = open_run(options, world_size=saved.world_size, compatibility_key=key)
     if run.list_attempts() or run.list_checkpoints():
         raise ExportError(f"{options.run} has checkpoints already; choose another checkpoint.run")
     checkpoint = CheckpointId(saved.steps, ATTEMPT)
     metadata = RunMetadata(
-        compatibility_key=key, data_digest=data, sequence_length=training.tokens_of_sample(), data_paths=tuple(paths)
+        compatibility_key=key, data_digest=data, sequence_length=training.get_sequence_length(), data_paths=tuple(paths)
     )
     for rank in range(saved.world_size):
         identity = ShardIdentity(checkpoint=checkpoint, rank=rank, world_size=saved.world_size)
@@ -98,7 +98,9 @@ def import_checkpoint(options: argparse.Namespace) -> tuple[CheckpointId, int]:
 def _read_training(job: Path) -> Training:
     try:
         document = next(
-            candidate for candidate in documents(job.read_text(encoding="utf-8")) if candidate.get("kind", KIND) == KIND
+            candidate
+            for candidate in load_documents(job.read_text(encoding="utf-8"))
+            if candidate.get("kind", KIND) == KIND
         )
         return Training.model_validate(without_nulls(document["spec"]["training"]))
     except pydantic.ValidationError as error:
@@ -122,7 +124,7 @@ def _resolve_tag(directory: Path, tag: str | None) -> Path:
 
 def _require_model(groups: Layout, training: Training) -> None:
     with torch.device("meta"):
-        model = build_model(transformers_config(training.model, training.tokens_of_sample()))
+        model = build_model(transformers_config(training.model, training.get_sequence_length()))
     model_shapes = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
     saved_shapes = {name: shape for group in groups for name, shape in group}
     if differing := sorted(

@@ -90,7 +90,9 @@ def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
     return RankEnv.from_environ({**unsaid, **environ})
 
 
-def read_training(env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path(deepspeed_config.FILE)) -> Training:
+def read_training(
+    env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path(deepspeed_config.DEEPSPEED_CONFIG_PATH)
+) -> Training:
     """`deepspeed`: where the ConfigMap is mounted that the training names, if it does."""
     path = Path(arguments[0]) if arguments else env.training_file
     if path is None:
@@ -107,10 +109,10 @@ def read_training(env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path
                 "; ".join(map(_sentence, error.errors())) if isinstance(error, pydantic.ValidationError) else str(error)
             )
             raise ConfigurationError(f"{given.key} of ConfigMap {given.name} is no configuration: {wrong}") from error
-        if mistakes := found.mistakes():
+        if mistakes := found.find_errors():
             raise ConfigurationError(f"{given.key} of ConfigMap {given.name}: {'; '.join(mistakes)}")
         training = training.model_copy(update={"deepspeed": found})
-    return training.resolved()
+    return training.with_deepspeed_overrides()
 
 
 def _sentence(error: Mapping[str, Any]) -> str:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ciuic_api.training.memory_estimate import fitted, problem
+from ciuic_api.training.memory_estimate import find_memory_error, resolve_auto_sizes
 from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device, room
@@ -18,7 +18,7 @@ def fit(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device:
         kept = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": kept})
     splits = list(Split) if training.eval.every_steps else [Split.TRAIN]
-    training = fitted(training, env.world_size, available, longest_sample(sources, splits))
-    if sentence := problem(training, env.world_size, available):
+    training = resolve_auto_sizes(training, env.world_size, available, longest_sample(sources, splits))
+    if sentence := find_memory_error(training, env.world_size, available):
         raise ConfigurationError(sentence)
     return training

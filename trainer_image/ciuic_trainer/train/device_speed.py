@@ -25,9 +25,9 @@ _PASSES = 9
 @torch.no_grad()
 def speeds_of_ranks(engine: Engine, own_work: OwnWork, training: Training, device: Device) -> list[int]:
     """From 1 to STEADY for each rank. All ranks call it together."""
-    shape = training.samples_at_once(), training.tokens_of_sample() + 1
+    shape = training.get_micro_batch_size(), training.get_sequence_length() + 1
     drawn = torch.Generator().manual_seed(training.seed)
-    tokens = torch.randint(training.model.outline().vocabulary_size, shape, generator=drawn).to(device.torch)
+    tokens = torch.randint(training.model.dimensions().vocabulary_size, shape, generator=drawn).to(device.torch)
     seconds = []
     engine.eval()
     for _ in range(_PASSES):

@@ -48,8 +48,8 @@ EPSILON = 1e-8
 
 def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
     """The ds_config. Accumulation and learning rate are ours: DeepSpeed's own counters and schedulers stay unused."""
-    bucket = min(BUCKET_ELEMENTS, training.model.outline().parameters)
-    given = training.deepspeed.passed_through() if training.deepspeed else {}
+    bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
+    given = training.deepspeed.passthrough_config() if training.deepspeed else {}
     zero = given.get("zero_optimization", {})
     for offload in (zero.get("offload_param", {}), zero.get("offload_optimizer", {})):
         if offload.pop("nvme_path", None):
@@ -58,7 +58,7 @@ def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str
         zero |= {"stage": 3, "stage3_param_persistence_threshold": sys.maxsize}
     return {
         **given,
-        "train_micro_batch_size_per_gpu": training.samples_at_once(),
+        "train_micro_batch_size_per_gpu": training.get_micro_batch_size(),
         "managed_gradient_accumulation": False,
         "gradient_clipping": training.gradient_clipping,
         "zero_allow_untested_optimizer": True,
@@ -95,7 +95,7 @@ def build_engine(
     dtype = precision.dtype
     config = settings(training, dtype, device)
     pretrained = begins_with.config if begins_with is not None else None
-    model_config = transformers_config(training.model, training.tokens_of_sample(), pretrained)
+    model_config = transformers_config(training.model, training.get_sequence_length(), pretrained)
     model_config._experts_implementation = choose_expert_path(model_config, device.torch, dtype)
     init_distributed(device.backend)
     with deepspeed.zero.Init(config_dict_or_path=config):  # its own dtype argument is ignored where fp16 is missing
@@ -125,7 +125,7 @@ def build_engine(
         compute_in_fp8(
             model,
             but=in_fp32 | in_bf16,
-            sequence_length=training.tokens_of_sample(),
+            sequence_length=training.get_sequence_length(),
             emulate=device.is_cpu,
         )
     return _initialize_engine(model, training, device, config)

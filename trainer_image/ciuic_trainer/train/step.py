@@ -68,7 +68,7 @@ class Stepper:
         return sum(self.shares) * micro_steps
 
     def tokens_per_step(self, micro_steps: int) -> int:
-        return self.samples_per_step(micro_steps) * self.training.tokens_of_sample()
+        return self.samples_per_step(micro_steps) * self.training.get_sequence_length()
 
     def first_place(self, cursor: int, micro_step: int, rank: int) -> int:
         """Of a micro-batch in the order of the samples."""

@@ -15,9 +15,9 @@ from functools import partial
 import torch
 import torch.distributed
 
-from ciuic_api.training.accumulation import AccumulationMode, micro_steps, rate_factor
-from ciuic_api.training.compatibility import contract
-from ciuic_api.training.memory_estimate import estimate
+from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
@@ -85,7 +85,7 @@ class Trainer:
 
         self.device = open_device(env, deterministic=training.deterministic)
         with self.progress.within(Phase.DATA):
-            self.sources = open_sources(training.data, training.model.outline().vocabulary_size, env)
+            self.sources = open_sources(training.data, training.model.dimensions().vocabulary_size, env)
         join(env, self.device)
         self.training = fit(training, self.sources, env, self.device)
         self._log_memory_estimate()
@@ -103,7 +103,7 @@ class Trainer:
             with self.progress.within(Phase.RESTORE):
                 self.state, rng_restored = self.checkpoints.restore(self.env.restore)
                 self.progress.restored(self.state.step)
-        samples_per_step = self.stepper.samples_per_step(self.training.micro_steps())
+        samples_per_step = self.stepper.samples_per_step(self.training.get_micro_steps())
         apply_spec_changes(self.state, self.training, self.env.skips, samples_per_step, self.evaluation.samples)
         self.order = sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
         if not rng_restored:
@@ -172,13 +172,13 @@ class Trainer:
 
     def _setup_data(self) -> None:
         training = self.training
-        length = training.tokens_of_sample()
+        length = training.get_sequence_length()
         self.samples = TokenSplit(self.sources, Split.TRAIN, length, progress=self.progress)
         held_out = TokenSplit(
             self.sources, Split.HELD_OUT, length, needed=training.eval.every_steps > 0, progress=self.progress
         )
         self.evaluation = Evaluation(
-            held_out, training.seed, training.eval.batches, training.samples_at_once(), self.env, self.device
+            held_out, training.seed, training.eval.batches, training.get_micro_batch_size(), self.env, self.device
         )
 
     def _setup_model(self) -> None:
@@ -191,9 +191,9 @@ class Trainer:
         module = self.engine.module
         self.precision = in_use(precision, module)
         self.parameter_count = sum(math.prod(whole_shape(parameter)) for parameter in module.parameters())
-        if self.parameter_count > model.outline().parameters:
+        if self.parameter_count > model.dimensions().parameters:
             raise ConfigurationError(
-                f"training.model.parameters is {model.outline().parameters}, but the model has more; set it to"
+                f"training.model.parameters is {model.dimensions().parameters}, but the model has more; set it to"
                 f" {self.parameter_count}"
             )
         end_token = self.sources[0].manifest.end_token
@@ -232,9 +232,9 @@ class Trainer:
 
     def _setup_checkpoints(self) -> None:
         self.metadata = RunMetadata(
-            compatibility_key=self.env.compatibility_key or contract(self.training),
+            compatibility_key=self.env.compatibility_key or build_compatibility_key(self.training),
             data_digest=digest(self.sources),
-            sequence_length=self.training.tokens_of_sample(),
+            sequence_length=self.training.get_sequence_length(),
             data_paths=tuple(self.training.data.paths()),
         )
         self.checkpoints = Checkpoints(
@@ -287,7 +287,9 @@ class Trainer:
     def _count_micro_steps(self) -> int:
         """Return the number of micro-steps in the next optimizer step."""
         training = self.training
-        return micro_steps(training.micro_steps(), training.accumulation, self.state.step, self.state.load.factor)
+        return compute_micro_steps(
+            training.get_micro_steps(), training.accumulation, self.state.step, self.state.load.factor
+        )
 
     def _reduce_lr_on_plateau(self, loss: float) -> None:
         state = self.state
@@ -325,9 +327,9 @@ class Trainer:
 
     def _log_memory_estimate(self) -> None:
         training = self.training
-        memory = estimate(training, self.env.world_size, cpu=self.device.is_cpu)
+        memory = estimate_memory(training, self.env.world_size, cpu=self.device.is_cpu)
         self.log.say(
-            f"memory: about {memory}, with {training.samples_at_once()} samples of {training.tokens_of_sample()} tokens at once"
+            f"memory: about {memory}, with {training.get_micro_batch_size()} samples of {training.get_sequence_length()} tokens at once"
         )
 
     def _log_start(self) -> None:
@@ -409,5 +411,5 @@ def apply_spec_changes(
 
 def compute_lr_factor(state: TrainState, training: Training, count: int) -> float:
     """Return the combined factor on the scheduled learning rate for a step of `count` micro-steps."""
-    by_accumulation = rate_factor(training.micro_steps(), training.accumulation, count)
+    by_accumulation = compute_rate_factor(training.get_micro_steps(), training.accumulation, count)
     return state.guard.rate_factor * state.annealing.factor * by_accumulation

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from ciuic_api.names import CONTAINER, PROTOCOL_ENV
+from ciuic_api.names import CONTAINER, RESERVED_ENV
 from ciuic_api.schema import cel
 
 _MAP: dict[str, Any] = {
@@ -16,15 +16,15 @@ _ENV_ITEM: dict[str, Any] = {
     "required": ["name"],
     "x-kubernetes-preserve-unknown-fields": True,
 }
-_WORDS: dict[str, Any] = {"type": "array", "maxItems": 256, "items": {"type": "string", "maxLength": 65536}}
+_ARGUMENTS: dict[str, Any] = {"type": "array", "maxItems": 256, "items": {"type": "string", "maxLength": 65536}}
 _CONTAINER: dict[str, Any] = {
     "type": "object",
     "properties": {
         "name": {"type": "string", "maxLength": 63},
         "image": {"type": "string", "maxLength": 1024},
         "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM},
-        "command": _WORDS,
-        "args": _WORDS,
+        "command": _ARGUMENTS,
+        "args": _ARGUMENTS,
     },
     "required": ["name"],
     "x-kubernetes-preserve-unknown-fields": True,
@@ -40,7 +40,7 @@ _POD_SPEC: dict[str, Any] = {
     },
     "x-kubernetes-preserve-unknown-fields": True,
 }
-_PROTOCOL_NAMES = ", ".join(f"'{name}'" for name in PROTOCOL_ENV)
+_RESERVED_NAMES = ", ".join(f"'{name}'" for name in RESERVED_ENV)
 POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     "type": "object",
     "description": "Customizes the training pods. The metadata and pod spec are merged into the pods that the operator builds."
@@ -68,9 +68,9 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
         ),
         cel(
             "!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) ||"
-            f" c.env.all(e, !(e.name in [{_PROTOCOL_NAMES}])))",
+            f" c.env.all(e, !(e.name in [{_RESERVED_NAMES}])))",
             "podTemplate.spec.containers[].env must not set a variable that the operator reserves"
-            f" ({', '.join(PROTOCOL_ENV)}); remove it",
+            f" ({', '.join(RESERVED_ENV)}); remove it",
         ),
         cel(
             f"!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != '{CONTAINER}' ||"

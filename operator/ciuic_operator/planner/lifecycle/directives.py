@@ -117,7 +117,9 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
         save=select_snapshot_to_flush(world, status),
         diagnostics_request_id=status.diagnostics_request_id if status.diagnostics_request_time is not None else 0,
         log_patterns=tuple(
-            LogPattern(name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", report_absence=rule.waits)
+            LogPattern(
+                name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", report_absence=rule.expects_line
+            )
             for rule in followed(job)
         ),
         token=_derive_peer_token(world, status.attempt) if memory_peers(job) else "",

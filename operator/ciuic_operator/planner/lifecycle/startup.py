@@ -3,7 +3,7 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.checkpoint import Resume
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, CheckpointRef, LineageLink, State
-from ciuic_api.training.compatibility import contract, difference
+from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
 from ciuic_operator.core.model import DeletePod, Plan, World
@@ -46,7 +46,7 @@ def prepare_first_attempt(world: World) -> Plan | None:
             return fail(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
         training = job.spec.training
         if run.compatibility_key and training is not None:
-            mismatch = difference(run.compatibility_key, contract(training))
+            mismatch = describe_key_difference(run.compatibility_key, build_compatibility_key(training))
             if mismatch:
                 message = (
                     f"The run's checkpoints are incompatible with this job: {mismatch}. Choose another checkpoint.run."

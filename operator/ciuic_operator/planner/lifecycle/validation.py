@@ -51,7 +51,9 @@ def _find_spec_error(world: World) -> tuple[Reason, str] | None:
     if too_small is not None:
         problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
     if job.spec.training is not None:
-        too_large = memory_estimate.too_large(job.spec.training.resolved(), job.spec.world_size)
+        too_large = memory_estimate.find_model_size_error(
+            job.spec.training.with_deepspeed_overrides(), job.spec.world_size
+        )
         if too_large is not None:
             problems = (*problems, (Reason.INVALID_SPEC, too_large))
     return next(iter(problems), None)

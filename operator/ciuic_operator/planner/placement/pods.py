@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.watchdog import Judgement
+from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, World
@@ -270,7 +270,7 @@ def _retry_on_another_node(world: World, pod: Pod, reason: Reason, message: str)
 
 def _find_unreachable_pod(world: World) -> Pod | None:
     """Find a pod that has been unreachable for long enough to replace it, even though its snapshots will be lost."""
-    if not world.job.ends_living_ranks(Judgement.LOST_POD):
+    if not world.job.ends_living_ranks(Detector.LOST_POD):
         return None
     timeout_seconds = STARTING_SECONDS if is_store_stale(world) else UNREACHABLE_SECONDS
     waited = startup_wait_seconds(world)

@@ -5,7 +5,7 @@ immediately would lose the steps since the previous checkpoint.
 """
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.watchdog import Judgement
+from ciuic_api.spec.watchdog import Detector
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, World
@@ -22,7 +22,7 @@ STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
 def drain_terminating_nodes(world: World) -> Plan | None:
     """Gracefully delete pods on nodes with a termination taint, because such a node may shut down without evicting them."""
     status = world.job.status
-    if not world.job.ends_living_ranks(Judgement.NODE_TERMINATION):
+    if not world.job.ends_living_ranks(Detector.NODE_TERMINATION):
         return None
     taints = {name: node.leaving for name, node in world.nodes.items() if node.leaving}
     draining = [(pod, taints[pod.node]) for pod in world.current.values() if pod.node in taints] if taints else []

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from ciuic_api.conditions import ConditionKind
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.watchdog import Judgement
+from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import AgentState, Diagnostics, Stack
 from ciuic_api.wire.phases import Phase
@@ -133,7 +133,7 @@ def handle_hang(world: World) -> Plan | None:
         return _report_stall(
             world, status, f"{fault.message} The job is not restarted because the watchdog is disabled.", fault
         )
-    if not job.ends_living_ranks(Judgement.HANG):
+    if not job.ends_living_ranks(Detector.HANG):
         message = f"{fault.message} The job is not restarted because the watchdog's mode for hangs is Notify."
         return _report_stall(world, status, message, fault)
     known_seconds = seconds_since(status.diagnostics_request_time, world.now)
@@ -145,7 +145,7 @@ def handle_hang(world: World) -> Plan | None:
 def _find_stalled_gpu_fault(world: World) -> Fault | None:
     """Find a broken GPU in a pod with a stalled rank. That rank cannot recover, so the other ranks' timeouts are ignored."""
     job = world.job
-    if not job.ends_living_ranks(Judgement.GPU_FAULT):
+    if not job.ends_living_ranks(Detector.GPU_FAULT):
         return None
     for fault in broken_gpus(world):
         ranks = world.reports[fault.slot].ranks if fault.slot is not None else ()
@@ -229,7 +229,7 @@ def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribut
 def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Culprit | None) -> Fault | None:
     """Attribute a stall to an unresponsive GPU driver, unless the suspect rank is in another pod."""
     job = world.job
-    if job.ends_living_ranks(Judgement.HANG) and not job.ends_living_ranks(Judgement.GPU_FAULT):
+    if job.ends_living_ranks(Detector.HANG) and not job.ends_living_ranks(Detector.GPU_FAULT):
         return None
     suspect_rank = suspect.rank if suspect is not None else None
     for slot, report in world.reports.items():

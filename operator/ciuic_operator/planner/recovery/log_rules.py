@@ -1,7 +1,7 @@
 """Restarts or fails a job when a log rule matches a line, or when an expected line does not appear in time."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.log_rules import SHIPPED, LogAction
+from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
 from ciuic_operator.core.model import Plan, World
 from ciuic_operator.core.status import seconds_since
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, faults
@@ -41,7 +41,7 @@ def apply_log_rules(world: World) -> Plan | None:
 
 def _apply_action(world: World, finding: Finding) -> Plan:
     status, uri, known_seconds = world.job.status, None, 0.0
-    if finding.rule.waits or finding.rule in SHIPPED:
+    if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
             return wait_for_diagnostics(world, status, finding.message)

@@ -96,9 +96,11 @@ def _describe_ignored_spec(world: World) -> str:
 
 def _check_log_rules(world: World) -> Notice:
     """Report invalid log rules, and triggered rules whose action is only to notify."""
-    invalid = [rule for rule in world.job.watching.log_rules if rule.mistake]
+    invalid = [rule for rule in world.job.watching.log_rules if rule.pattern_error]
     triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
-    messages = {f"{rule.name}/invalid": join_sentences(f"{rule.mistake}", "The rule is ignored.") for rule in invalid}
+    messages = {
+        f"{rule.name}/invalid": join_sentences(f"{rule.pattern_error}", "The rule is ignored.") for rule in invalid
+    }
     messages |= {finding.key: finding.message for finding in triggered}
     if triggered:
         return _combine_findings(messages, triggered[0].slot, triggered[0].rank)

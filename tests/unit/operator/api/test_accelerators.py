@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.accelerators import row_of
+from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
 from ciuic_operator.pods.builder import Platform, rank_pod
@@ -42,9 +42,9 @@ def test_vendor_settings_reach_pods_and_ranks(
     plugin: str | None,
     interface: dict[str, str],
 ) -> None:
-    described: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "custom" else {}
-    of = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **described)
-    pod = rank_pod(of, 0, 0, PLATFORM)
+    custom_fields: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "custom" else {}
+    vendor_job = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **custom_fields)
+    pod = rank_pod(vendor_job, 0, 0, PLATFORM)
     (container,) = pod["spec"]["containers"]
     assert container["resources"].get("limits") == ({resource: "8"} if resource else None)
 
@@ -54,8 +54,8 @@ def test_vendor_settings_reach_pods_and_ranks(
     names = {name: value for name, value in environ.items() if name.endswith("_SOCKET_IFNAME")}
     assert names == interface | {"GLOO_SOCKET_IFNAME": "ib0"}
     assert environ["DS_ACCELERATOR"] == device
-    row = row_of(RankEnv.from_environ(environ).accelerator)
-    assert (row.backend, row.device, row.plugin) == (backend, device, plugin)
+    vendor = parse_vendor(RankEnv.from_environ(environ).accelerator)
+    assert (vendor.backend, vendor.device, vendor.plugin) == (backend, device, plugin)
 
 
 @pytest.mark.parametrize(

@@ -5,25 +5,30 @@ import json
 import pytest
 
 from ciuic_api.schema import without_nulls
-from ciuic_api.training.compatibility import contract, difference
+from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.training.model import SIZES, Model, ScoringFunc
 from ciuic_api.training.spec import Training
 
-OURS = contract(Training(steps=100))
+DEFAULT_KEY = build_compatibility_key(Training(steps=100))
 
 
-def of(**changes: object) -> str:
-    return contract(Training.model_validate({"steps": 100, **changes}))
+def make_key(**changes: object) -> str:
+    return build_compatibility_key(Training.model_validate({"steps": 100, **changes}))
 
 
 def test_mutable_settings_do_not_change_the_key() -> None:
-    assert difference(of(steps=200, weightDecay=0.0, microBatchSize=2, model={"biasUpdateRate": 0}), OURS) == ""
+    assert (
+        describe_key_difference(
+            make_key(steps=200, weightDecay=0.0, microBatchSize=2, model={"biasUpdateRate": 0}), DEFAULT_KEY
+        )
+        == ""
+    )
 
 
 def test_difference_names_the_setting_and_both_values() -> None:
-    assert difference(of(seed=43), OURS) == "seed is 43 in the checkpoint and 42 in this job"
+    assert describe_key_difference(make_key(seed=43), DEFAULT_KEY) == "seed is 43 in the checkpoint and 42 in this job"
     assert (
-        difference(of(model={"numHiddenLayers": 4}), OURS)
+        describe_key_difference(make_key(model={"numHiddenLayers": 4}), DEFAULT_KEY)
         == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
     )
 
@@ -38,42 +43,44 @@ def test_null_is_a_value_in_config_json() -> None:
     written, left_out = with_config(sliding_window=None), with_config()
     sent = Training.model_validate({"steps": 1, "model": written}).to_json()
     assert sent["model"]["config"] == written["config"] == without_nulls(written)["config"]
-    told = difference(of(model=written), of(model=left_out))
-    assert told == "model.config.sliding_window is null in the checkpoint and not set in this job"
+    message = describe_key_difference(make_key(model=written), make_key(model=left_out))
+    assert message == "model.config.sliding_window is null in the checkpoint and not set in this job"
 
 
 def test_many_differences_are_counted() -> None:
-    told = difference(of(seed=1, model={"numHiddenLayers": 4, "hiddenSize": 128, "vocabSize": 512}), OURS)
-    assert told.count(" in the checkpoint and ") == 3 and told.endswith("; and 1 more")
+    message = describe_key_difference(
+        make_key(seed=1, model={"numHiddenLayers": 4, "hiddenSize": 128, "vocabSize": 512}), DEFAULT_KEY
+    )
+    assert message.count(" in the checkpoint and ") == 3 and message.endswith("; and 1 more")
 
 
 def test_malformed_key_is_incompatible() -> None:
-    assert difference("5ab0", OURS) == 'the compatibility key "5ab0" is malformed'
-    assert difference("[1]", OURS) != "" and difference("", OURS) != ""
+    assert describe_key_difference("5ab0", DEFAULT_KEY) == 'the compatibility key "5ab0" is malformed'
+    assert describe_key_difference("[1]", DEFAULT_KEY) != "" and describe_key_difference("", DEFAULT_KEY) != ""
 
 
 def test_key_does_not_depend_on_the_data_location() -> None:
-    assert of(data={"path": "s3://another-bucket/tokens"}) == OURS
+    assert make_key(data={"path": "s3://another-bucket/tokens"}) == DEFAULT_KEY
 
 
 def test_new_model_field_with_a_default_does_not_change_the_key() -> None:
     class ExtendedModel(Model):
         added: int = 1
 
-    assert contract(Training(steps=100, model=ExtendedModel())) == OURS
+    assert build_compatibility_key(Training(steps=100, model=ExtendedModel())) == DEFAULT_KEY
 
 
 @pytest.mark.parametrize("name", SIZES)
 def test_every_architecture_field_changes_the_key(name: str) -> None:
     default = getattr(Model().architecture(), name)
     value = ScoringFunc.SOFTMAX if default is ScoringFunc.SIGMOID else default * 2
-    assert difference(of(model={name: value}), OURS)
+    assert describe_key_difference(make_key(model={name: value}), DEFAULT_KEY)
 
 
 def test_unsupported_key_version_is_reported() -> None:
-    assert "has version 2, but this release supports version 1" in difference('{"version":2}', OURS)
+    assert "has version 2, but this release supports version 1" in describe_key_difference('{"version":2}', DEFAULT_KEY)
 
 
 def test_children_of_a_very_long_name_are_compared_as_one_value() -> None:
-    stored = json.dumps(json.loads(OURS) | {"x" * 1000: {"a": 1, "b": 2}})
-    assert difference(stored, OURS).count("x" * 1000) == 1
+    stored = json.dumps(json.loads(DEFAULT_KEY) | {"x" * 1000: {"a": 1, "b": 2}})
+    assert describe_key_difference(stored, DEFAULT_KEY).count("x" * 1000) == 1

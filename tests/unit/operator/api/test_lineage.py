@@ -32,12 +32,12 @@ def test_a_fresh_start_ends_the_chain() -> None:
 
 def test_truncated_lineage_still_reaches_the_last_committed_checkpoint() -> None:
     """S3 has no records of the attempts after the last committed checkpoint, so the status must link back to it."""
-    found = status(last_committed=committed(40), lineage=(LineageLink(attempt=1),))
+    job_status = status(last_committed=committed(40), lineage=(LineageLink(attempt=1),))
     for attempt in range(2, 40):
         restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
-        found = with_link(found, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored))
-    assert len(found.lineage) == MAX_LINEAGE_LINKS
-    links = merge_attempts(found, run_state(1, attempts=(Attempt(attempt=1),)))
+        job_status = with_link(job_status, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored))
+    assert len(job_status.lineage) == MAX_LINEAGE_LINKS
+    links = merge_attempts(job_status, run_state(1, attempts=(Attempt(attempt=1),)))
     assert filter_by_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]
 
 
@@ -46,5 +46,5 @@ def test_an_unknown_parent_ends_the_chain() -> None:
 
 
 def test_checkpoints_are_sorted_newest_first() -> None:
-    found = [checkpoint(8, 1), checkpoint(12, 3), checkpoint(16, 1), checkpoint(10, 1)]
-    assert filter_by_lineage(found, 5, CHAIN) == [checkpoint(12, 3), checkpoint(10, 1), checkpoint(8, 1)]
+    checkpoints = [checkpoint(8, 1), checkpoint(12, 3), checkpoint(16, 1), checkpoint(10, 1)]
+    assert filter_by_lineage(checkpoints, 5, CHAIN) == [checkpoint(12, 3), checkpoint(10, 1), checkpoint(8, 1)]

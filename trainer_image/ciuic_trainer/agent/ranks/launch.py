@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 
-from ciuic_api.accelerators import row_of
+from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.messages import Directive
@@ -226,7 +226,7 @@ class Launch:
             and not name.startswith(REDACT_ENV_PREFIX)
             and not (self._config.store is not None and name in CREDENTIALS)
         }
-        vendor = row_of(self._config.accelerator)
+        vendor = parse_vendor(self._config.accelerator)
         if self._config.interface is not None:
             for name, prefix in vendor.interface_env:
                 base.setdefault(name, f"{prefix}{self._config.interface}")

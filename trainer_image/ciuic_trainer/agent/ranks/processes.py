@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic_api.names import RECORD
+from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_trainer.agent.util.log import write_line
 from ciuic_trainer.ipc import rank_env
 from ciuic_trainer.system.redaction import redact
@@ -153,7 +153,7 @@ def _relay(output: RankOutput, rank: Rank, heard: Heard, output_ended: Callable[
     prefix = f"[rank {rank.rank}] ".encode()
     for line in output.lines(lambda text: heard(rank.rank, shown(text), b"\r" in text)):
         text = shown(line)
-        if not RECORD.match(text):
+        if not JSON_RECORD_PREFIX.match(text):
             rank.lines.append(redact(text))
         write_line(prefix + line)
         heard(rank.rank, text, True)

@@ -15,8 +15,8 @@ import torch
 import torch.distributed
 import torch.utils.deterministic
 
-from ciuic_api.accelerators import VENDORS, Vendor, row_of
-from ciuic_api.training.memory_estimate import Room
+from ciuic_api.accelerators import VENDORS, Vendor, parse_vendor
+from ciuic_api.training.memory_estimate import MemoryBudget
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system import cgroup_memory
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
@@ -75,7 +75,7 @@ class Device:
 BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
 
 
-def room(device: Device, env: RankEnv) -> Room:
+def room(device: Device, env: RankEnv) -> MemoryBudget:
     """What every rank may use, the least of all. All ranks call it together."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     limit = cgroup_memory.read_memory_stats().limit_bytes
@@ -84,12 +84,12 @@ def room(device: Device, env: RankEnv) -> Room:
     least = torch.tensor([host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch)
     torch.distributed.all_reduce(least, op=torch.distributed.ReduceOp.MIN)
     on_host, on_device = least.tolist()
-    return Room(host=on_host, device=None if device.is_cpu else on_device)
+    return MemoryBudget(host=on_host, device=None if device.is_cpu else on_device)
 
 
 def vendor_of(env: RankEnv) -> Vendor:
     try:
-        return row_of(env.accelerator)
+        return parse_vendor(env.accelerator)
     except KeyError:
         raise ConfigurationError(
             f"accelerator {env.accelerator!r} is unknown; choose one of {', '.join(VENDORS)}"

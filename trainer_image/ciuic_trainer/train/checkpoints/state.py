@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import torch
 
-from ciuic_api.training.compatibility import difference
+from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.checkpointing.layout import Layout, iter_partitions
 from ciuic_trainer.checkpointing.shard_format import RunMetadata, Shard, Stored, TensorSpec, convert_strictly
@@ -246,7 +246,7 @@ def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:
 
 
 def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
-    problem = difference(saved.compatibility_key, current.compatibility_key)
+    problem = describe_key_difference(saved.compatibility_key, current.compatibility_key)
     for name, old, new in (
         ("the digest of training.data", saved.data_digest, current.data_digest),
         ("the sequence length", saved.sequence_length, current.sequence_length),

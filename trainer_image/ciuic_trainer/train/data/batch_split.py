@@ -6,7 +6,7 @@ step and their order do not depend on the shares.
 
 from collections.abc import Sequence
 
-from ciuic_api.training.memory_estimate import divided
+from ciuic_api.training.memory_estimate import split_samples
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.errors import ConfigurationError
 
@@ -18,4 +18,4 @@ def shares(training: Training, world_size: int, speeds: Sequence[int] | None) ->
         raise ConfigurationError(
             f"training.rankWeights has {len(weights)} numbers; give one for each of {world_size} ranks"
         )
-    return divided(training.samples_at_once() * world_size, weights)
+    return split_samples(training.get_micro_batch_size() * world_size, weights)

@@ -53,4 +53,4 @@ def tokens_per_second_at_peak(training: Training, peak_flops: float | None, worl
     """Of the job. None for a model of which only the size is known."""
     if peak_flops is None or training.model.config is not None:
         return None
-    return world_size * peak_flops / training.model.architecture().flops_per_token(training.tokens_of_sample())
+    return world_size * peak_flops / training.model.architecture().flops_per_token(training.get_sequence_length())

@@ -49,7 +49,7 @@ def require_separate(engine: Engine, model: Model, end_token: int) -> None:
     config = engine.model_config
     if type(config) in (DeepseekV2Config, DeepseekV3Config):
         return
-    vocabulary = model.outline().vocabulary_size
+    vocabulary = model.dimensions().vocabulary_size
     first, second, document = torch.randint(
         1, vocabulary, (3, PROBE_TOKENS), generator=torch.Generator().manual_seed(0)
     )

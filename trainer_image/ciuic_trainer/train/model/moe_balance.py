@@ -40,7 +40,7 @@ class ExpertBalance:
         }
         self._names, self._routers = list(routers), list(routers.values())
         self._bias_update_rate = training.model.bias_update_rate
-        self._factor = training.balance()
+        self._factor = training.get_aux_loss_coefficient()
         self._holders = training.expert_parallel
         self._in_forward = False
         self._losses: list[torch.Tensor] = []

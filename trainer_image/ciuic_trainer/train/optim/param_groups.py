@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ciuic_api.training.learning_rate import Band, bands, learning_rate, warmup_steps
+from ciuic_api.training.learning_rate import LayerGroup, compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.engine.adapter import Engine, gathered_shape
 
@@ -29,18 +29,18 @@ class Rates(NamedTuple):
 
 def parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
     """For torch.optim.AdamW, those without parameters left out."""
-    layers = training.model.outline().layers
+    layers = training.model.dimensions().layers
     parameters = dict(model.named_parameters())
     layer = layers_of(list(parameters), layers)
     groups = []
-    for band in bands(training.learning_rate, layers):
+    for band in group_layers(training.learning_rate, layers):
         for name, decay, is_matrix in (("decay", training.weight_decay, True), ("no-decay", 0.0, False)):
             chosen = [
                 parameter
                 for path, parameter in parameters.items()
                 if band.first <= layer[path] <= band.last and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
-            warmup = warmup_steps(training.learning_rate, band, layers)
+            warmup = compute_warmup_steps(training.learning_rate, band, layers)
             groups.append({"name": _name(band, name), "params": chosen, "weight_decay": decay, "warmup": warmup})
     return [group for group in groups if group["params"]]
 
@@ -60,11 +60,11 @@ def layers_of(paths: Sequence[str], layers: int) -> dict[str, int]:
 def set_rates(engine: Engine, training: Training, step: int, factor: float) -> Rates:
     """`factor` is what the controllers make of the planned rate."""
     for group in engine.param_groups:
-        planned = learning_rate(training.learning_rate, step, training.steps, group["warmup"])
+        planned = compute_learning_rate(training.learning_rate, step, training.steps, group["warmup"])
         group["lr"] = planned * factor
     rates = [group["lr"] for group in engine.param_groups]
     return Rates(min(rates), max(rates))
 
 
-def _name(band: Band, decay: str) -> str:
+def _name(band: LayerGroup, decay: str) -> str:
     return f"layers-{band.first}-{band.last}/{decay}"
