@@ -1,4 +1,4 @@
-"""Faults put into real ranks: given as `patch` to Job.start, each changes the rank's own process before it trains."""
+"""Injects faults into real ranks. Pass a function as `patch` to Job.start to run it in each rank before training."""
 
 import importlib
 import os
@@ -17,7 +17,7 @@ POISONED_PARAMETER = "model.layers.1.self_attn.o_proj.weight"
 
 
 def poison_sample(folder: Path, sample: int, blacklist_limit: int | None = None) -> None:
-    """A sample that makes one module overflow, whenever and wherever it is used. `blacklist_limit`: how many such are too many."""
+    """Make one module overflow whenever it processes `sample`. `exclusion_limit` overrides the limit on excluded samples."""
     if blacklist_limit is not None:
         monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
         monitor.BLACKLIST_LIMIT, monitor.BAD_MICRO_BATCHES = blacklist_limit, 0
@@ -49,7 +49,7 @@ def poison_sample(folder: Path, sample: int, blacklist_limit: int | None = None)
 
 
 def compute_wrong(rank: int) -> None:
-    """Whatever the samples are, as a broken device does."""
+    """Make every loss of one rank NaN, as a faulty device would."""
     step: Any = importlib.import_module("ciuic_trainer.train.step")
     losses = step.token_losses
 
@@ -60,7 +60,7 @@ def compute_wrong(rank: int) -> None:
 
 
 def at_steps(faults: Mapping[int, str]) -> None:
-    """A fault of its own in each of these steps of the attempt."""
+    """Inject the named fault at each given step, counted from the start of the attempt."""
     stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
     original, made = stepper.make, {"steps": 0}
 
@@ -73,14 +73,14 @@ def at_steps(faults: Mapping[int, str]) -> None:
 
 
 def judged_at_once(faults: Mapping[int, str]) -> None:
-    """One bad step is enough to look for the cause: two in a row hide the third in a window as small as a test has."""
+    """Inject faults and diagnose the first bad step. In a test's small window, two spikes would mask the third."""
     monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
     monitor.SKIPS_ALLOWED = 0
     at_steps(faults)
 
 
 def print_places(then: Mapping[int, str]) -> None:
-    """PLACE of each step's first sample; and these faults."""
+    """Print the data cursor of each step, and inject the given faults."""
     at_steps(then)
     stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
     original = stepper.make
@@ -104,7 +104,7 @@ def poison_before_saving() -> None:
 
 
 def dies_before_its_copy(rank: int, step: int, gradients: float) -> None:
-    """The other ranks have copied that step. `gradients`: times as large as they are, so that each attempt has its own state."""
+    """Kill one rank just before it writes the snapshot of `step`. Scaling the gradients gives each attempt a distinct state."""
     copying, stepper = (
         importlib.import_module("ciuic_trainer.train.checkpoints.async_writer").Copying,
         importlib.import_module("ciuic_trainer.train.step").Stepper,
@@ -124,7 +124,7 @@ def dies_before_its_copy(rank: int, step: int, gradients: float) -> None:
 
 
 def print_clipped_norms() -> None:
-    """CLIPPED with the norm of what the optimizer gets, over all ranks, at each step."""
+    """Print a CLIPPED line with the global gradient norm after clipping at each step."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
@@ -158,7 +158,7 @@ def _none(_stepper: Any) -> Iterator[None]:
 
 @contextmanager
 def _stop(stepper: Any) -> Iterator[None]:
-    """Rank 0, until somebody lets it go on."""
+    """Pause rank 0 until it receives SIGCONT."""
     if stepper.env.rank == 0:
         os.kill(os.getpid(), signal.SIGSTOP)
     yield
@@ -166,7 +166,7 @@ def _stop(stepper: Any) -> Iterator[None]:
 
 @contextmanager
 def _gradient(stepper: Any, factor: float, rank: int | None) -> Iterator[None]:
-    """The gradient of one parameter, on one rank or on all, before it is reduced."""
+    """Scale one parameter's gradient before reduction, on one rank or, if `rank` is None, on all."""
     if rank not in (None, stepper.env.rank):
         yield
         return
@@ -197,7 +197,7 @@ def _weight(stepper: Any) -> Iterator[None]:
 
 @contextmanager
 def _large_weights(stepper: Any) -> Iterator[None]:
-    """Finite, and useless."""
+    """Scale the weights so that they stay finite but the loss spikes."""
     stepper.engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data.mul_(30)
     stepper.engine.module.get_parameter(POISONED_PARAMETER).ds_tensor.data.mul_(30)
     yield
@@ -211,7 +211,7 @@ def _buffer(stepper: Any) -> Iterator[None]:
 
 
 def _chaos(what: Chaos) -> Any:
-    """As `kubectl deepseek chaos` does it, to rank 1."""
+    """Inject a `kubectl deepseek chaos` fault into rank 1."""
 
     @contextmanager
     def befalls(stepper: Any) -> Iterator[None]:

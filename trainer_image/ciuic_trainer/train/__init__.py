@@ -1,1 +1,1 @@
-"""The built-in trainer: one rank of DeepSpeed ZeRO-3. Never imports the agent."""
+"""The built-in trainer, which runs one DeepSpeed ZeRO-3 rank per process. It never imports the agent."""

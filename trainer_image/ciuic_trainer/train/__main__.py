@@ -1,12 +1,15 @@
-"""`python -m ciuic_trainer.train`: one rank. Started by the agent, or by hand:
+"""The entry point of one training rank. The agent normally starts it, but it also runs standalone:
 
     torchrun --nproc-per-node 2 -m ciuic_trainer.train training.json
 
-training.json is a `spec.training`. By hand there is no agent: nobody reads the progress, and no checkpoints are made.
+training.json contains a `spec.training`. A standalone run has no progress monitoring and writes no checkpoints.
+On SIGTERM, all ranks finish the current step, write a final checkpoint and exit.
 
-Exit codes: 0 all steps are done; 75 (ciuic_api.wire.messages.STOPPED_EXIT_CODE) stopped as asked by SIGTERM, with a last
-checkpoint; 76 another rank's checkpoint shard is damaged; 1 anything else, with one sentence or a traceback on stderr.
-SIGTERM ends the current step on all ranks.
+Exit codes:
+    0   All steps completed.
+    75  Stopped by SIGTERM.
+    76  Another rank's checkpoint shard is damaged.
+    1   Any other error, with a message or traceback on stderr.
 """
 
 import atexit
@@ -35,7 +38,7 @@ FAILED_EXIT_CODE = 1
 
 
 class StopRequest:
-    """Set by SIGTERM, read by the loop at the end of each step."""
+    """Records that SIGTERM was received, so that the training loop can stop after the current step."""
 
     def __init__(self) -> None:
         self._asked = False
@@ -49,7 +52,7 @@ class StopRequest:
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
-    stop_requested = StopRequest()  # before the imports that take seconds
+    stop_requested = StopRequest()  # Install the handler before the slow imports.
     ptrace.allow_tracing()
     flight_recorder.start_dump_server(environ)
     fault_injection.install_handler(environ)
@@ -70,7 +73,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
 
 
 def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
-    """What the agent would have said, for ranks started by torchrun alone."""
+    """Build the rank environment for a plain torchrun launch, with defaults for the variables that the agent sets."""
     progress.create(scratch / "progress")
     unsaid = {
         rank_env.ATTEMPT: "1",
@@ -93,10 +96,10 @@ def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
 def read_training(
     env: RankEnv, arguments: Sequence[str], deepspeed: Path = Path(deepspeed_config.DEEPSPEED_CONFIG_PATH)
 ) -> Training:
-    """`deepspeed`: where the ConfigMap is mounted that the training names, if it does."""
+    """Load `spec.training` and merge in the mounted DeepSpeed ConfigMap, if it names one. Raises ConfigurationError."""
     path = Path(arguments[0]) if arguments else env.training_file
     if path is None:
-        raise ConfigurationError("no configuration: name a file with a spec.training as JSON")
+        raise ConfigurationError("no configuration was given; pass the path of a JSON file that contains spec.training")
     try:
         training = Training.model_validate_json(path.read_bytes())
     except (OSError, pydantic.ValidationError) as error:
@@ -105,10 +108,12 @@ def read_training(
         try:
             found = DeepSpeed.model_validate_json(deepspeed.read_bytes())
         except (OSError, pydantic.ValidationError) as error:
-            wrong = (
-                "; ".join(map(_sentence, error.errors())) if isinstance(error, pydantic.ValidationError) else str(error)
-            )
-            raise ConfigurationError(f"{given.key} of ConfigMap {given.name} is no configuration: {wrong}") from error
+            detail = str(error)
+            if isinstance(error, pydantic.ValidationError):
+                detail = "; ".join(map(_sentence, error.errors()))
+            raise ConfigurationError(
+                f"{given.key} of ConfigMap {given.name} is not a valid DeepSpeed configuration: {detail}"
+            ) from error
         if mistakes := found.find_errors():
             raise ConfigurationError(f"{given.key} of ConfigMap {given.name}: {'; '.join(mistakes)}")
         training = training.model_copy(update={"deepspeed": found})
@@ -121,9 +126,9 @@ def _sentence(error: Mapping[str, Any]) -> str:
 
 
 def leave(code: int) -> NoReturn:
-    """At once: to take a million objects apart takes seconds, in which nobody knows that this rank has ended."""
+    """Exit without interpreter teardown, which takes seconds and would delay the detection of the exit."""
     with suppress(SystemExit):
-        sys.exit(code)  # wandb learns the code from it
+        sys.exit(code)  # wandb hooks sys.exit to record the exit code.
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -133,7 +138,7 @@ def leave(code: int) -> NoReturn:
 if __name__ == "__main__":
     try:
         ended_with = main(sys.argv[1:], os.environ)
-    except Exception:  # noqa: BLE001 - said as python says it
+    except Exception:  # noqa: BLE001 - prints the standard traceback
         sys.excepthook(*sys.exc_info())
         ended_with = FAILED_EXIT_CODE
     leave(ended_with)

@@ -1,7 +1,6 @@
-"""Watches the numbers of the training: finds out why a step was bad, says it, and keeps what follows from it.
+"""Diagnoses and reports steps with a non-finite or spiking loss or gradient, following the policy in `optim.guards`.
 
-Called by the loop after every step. All ranks see the same loss, norm and verdict, so all ask the same questions together.
-What is decided, guards.py decides.
+All ranks see the same loss, gradient norm and verdict, so they all run the same diagnostic collectives.
 """
 
 import torch
@@ -36,6 +35,8 @@ from .step import Stepper, StepResult
 
 
 class Watch:
+    """Checks each training step for numerical anomalies and requests a rollback when skipping steps does not help."""
+
     def __init__(self, stepper: Stepper, sender: Sender, log: Log) -> None:
         self._stepper = stepper
         self._config = stepper.training.guards
@@ -46,7 +47,10 @@ class Watch:
         return judge(self._config, state, loss, norm)
 
     def after(self, train: TrainState, order: SampleOrder, cursor: int, result: StepResult) -> GuardState:
-        """`train.step` has been made, over the samples from `cursor` on. Raises DivergedError where it can not go on."""
+        """Diagnose the step that just ran on the samples starting at `cursor`, and return the new guard state.
+
+        Raises DivergedError if training cannot continue, or TrainerError if this rank's device appears faulty.
+        """
         before, where = train.guard, ""
         bad_samples: dict[int, int] = {}
         if not result.verdict.finite:
@@ -72,27 +76,29 @@ class Watch:
         env = self._stepper.env
         if env.world_size > 1 and (state.bad_rank, state.bad_rank_steps) == (env.rank, DAMAGED_STEPS):
             raise TrainerError(
-                f"step {train.step}: for {DAMAGED_STEPS} steps this rank alone has had losses that are not finite: its device"
-                " computes wrong"
+                f"step {train.step}: only this rank had non-finite losses for {DAMAGED_STEPS} consecutive steps;"
+                " its device is probably faulty"
             )
         if state.damaged_in_a_row > SKIPS_ALLOWED and result.verdict.finite:
             again = self._stepper.loss_again(order, state.innocent.place, state.innocent.micro_steps)
             if is_usual(self._config, state, again):
                 self._log.say(
-                    f"step {train.step}: the loss stays at {result.loss:.6g}, but that of earlier samples is {again:.6g} as before:"
-                    " the data have changed and not the model"
+                    f"step {train.step}: the loss remains high at {result.loss:.6g}, but is normal ({again:.6g}) on earlier"
+                    " samples; the data has changed and the model is intact, so training continues"
                 )
                 train.annealing = measured_anew(train.annealing)
                 return with_other_data(state)
         if state.damaged_in_a_row > SKIPS_ALLOWED:
             why = (
-                f"steps {train.step - SKIPS_ALLOWED} to {train.step} were bad in a row, the last with {result.verdict}, loss"
-                f" {result.loss:.6g}" + (f", first bad value in {where}" if where else "")
+                f"steps {train.step - SKIPS_ALLOWED} to {train.step} were all skipped, the last with {result.verdict}, loss"
+                f" {result.loss:.6g}"
             )
+            if where:
+                why += f", first non-finite value in {where}"
             raise self._diverged(train, why, state.suspect)
-        most = max(BLACKLIST_LIMIT, BAD_MICRO_BATCHES * max(self._stepper.shares))  # a bad sample takes others with it
+        most = max(BLACKLIST_LIMIT, BAD_MICRO_BATCHES * max(self._stepper.shares))
         if len(state.blacklist) > most:
-            why = f"step {train.step}: more than {most} samples make losses that are not finite; look at the data"
+            why = f"step {train.step}: more than {most} samples cause non-finite losses; check the training data"
             raise DivergedError(why, Rollback(message=why))
         return state
 
@@ -103,7 +109,7 @@ class Watch:
         return DivergedError(why, back(since, train.consumed_samples, why, restored if again else None))
 
     def _cause(self, order: SampleOrder, cursor: int, result: StepResult) -> tuple[dict[int, int], str]:
-        """The samples that are to blame, if they are, with the rank that had each, and where the first bad value is."""
+        """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf arose."""
         stepper = self._stepper
         finite = result.micro_losses.isfinite().to(torch.uint8)
         ranks = [torch.empty_like(finite) for _ in range(stepper.env.world_size)]
@@ -132,23 +138,28 @@ class Watch:
             first_bad=where or None,
             blacklisted=bad_samples,
         )
-        self._say(
-            WarningReason.STEP_SKIPPED,
-            f"step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
+        message = (
+            f"Step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
             f" {result.gradient_norm:.6g}"
-            + (f", first bad value in {where}" if where else "")
-            + (f"; samples {bad_samples} will not be used again" if bad_samples else ""),
         )
+        if where:
+            message += f", first non-finite value in {where}"
+        if bad_samples:
+            message += f"; samples {bad_samples} will not be used again"
+        self._say(WarningReason.STEP_SKIPPED, f"{message}.")
 
     def _say_rate(self, step: int, before: float, now: float) -> None:
         self._log.record("guard-rate", step=step, factor=now)
         if now < before:
             self._say(
                 WarningReason.LEARNING_RATE_LOWERED,
-                f"step {step}: bad steps repeat, the learning rate is now {now:g} of the plan",
+                f"Step {step}: steps were skipped repeatedly, so the learning rate is now {now:g} times the scheduled rate.",
             )
         else:
-            self._say("LearningRateRaised", f"step {step}: no bad steps lately, the rate is now {now:g} of the plan")
+            self._say(
+                "LearningRateRaised",
+                f"Step {step}: training is stable again, so the learning rate is now {now:g} times the scheduled rate.",
+            )
 
     def _say(self, reason: str, message: str) -> None:
         if self._stepper.env.local_rank == 0:

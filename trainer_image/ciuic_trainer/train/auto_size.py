@@ -1,4 +1,4 @@
-"""What `auto` stands for on these devices, and whether the training fits into them. Called by the loop."""
+"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training fits in memory."""
 
 from collections.abc import Sequence
 
@@ -12,9 +12,10 @@ from ciuic_trainer.train.data.dataset import Split, TokenFiles, longest_sample
 
 
 def fit(training: Training, sources: Sequence[TokenFiles], env: RankEnv, device: Device) -> Training:
-    """All ranks call it together, and get the same. Raises ConfigurationError where there is too little memory."""
+    """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError. All ranks must call this."""
     available = room(device, env)
-    if training.sequence_length == "auto" and env.restore is not None:  # samples of another length are others
+    # The data cursor in a checkpoint is only valid for the same sequence length.
+    if training.sequence_length == "auto" and env.restore is not None:
         kept = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": kept})
     splits = list(Split) if training.eval.every_steps else [Split.TRAIN]

@@ -1,8 +1,8 @@
-"""How fast the ranks are beside each other, for `training.autoRankWeights`. Called by the loop before the first step.
+"""Measures the relative speed of the ranks for `training.autoRankWeights`.
 
-How long steps take does not show it, as all wait for the slowest: so what counts is each rank's own part of a few forward
-passes over the same tokens. Later steps change nothing: weights that followed whatever disturbs a step would change how sums
-are rounded, and no run could be repeated to the last bit.
+Step time cannot show it, because all ranks wait for the slowest. Instead, each rank times its own computation in a few forward
+passes over the same tokens. This happens only before the first step: changing the batch split during training would change
+floating-point rounding and break bitwise reproducibility.
 """
 
 import statistics
@@ -17,14 +17,14 @@ from ciuic_trainer.train.metrics.compute_timer import OwnWork
 from ciuic_trainer.train.model.build import token_losses
 
 STEADY = 16
-"""Speeds are told apart by sixteenths of the highest: alike devices that were measured get alike shares."""
+"""Speeds are rounded to this many levels, so that identical devices get equal batch sizes despite timing noise."""
 _PASSES = 9
-"""The first one warms up, and of the others the median counts."""
+"""The number of timed forward passes. The first is a warm-up, and the median of the rest is used."""
 
 
 @torch.no_grad()
 def speeds_of_ranks(engine: Engine, own_work: OwnWork, training: Training, device: Device) -> list[int]:
-    """From 1 to STEADY for each rank. All ranks call it together."""
+    """Return each rank's relative speed, from 1 to SPEED_LEVELS. All ranks must call this."""
     shape = training.get_micro_batch_size(), training.get_sequence_length() + 1
     drawn = torch.Generator().manual_seed(training.seed)
     tokens = torch.randint(training.model.dimensions().vocabulary_size, shape, generator=drawn).to(device.torch)
@@ -33,7 +33,7 @@ def speeds_of_ranks(engine: Engine, own_work: OwnWork, training: Training, devic
     for _ in range(_PASSES):
         with own_work.measured():
             loss = token_losses(engine, tokens)
-        float(loss)  # waits for the device
+        float(loss)  # Synchronize with the device.
         seconds.append(own_work.seconds())
     engine.train()
     ours = torch.tensor([statistics.median(seconds[1:])], device=device.torch)

@@ -1,7 +1,7 @@
-"""DeepSpeed ZeRO around the model: settings, optimizer, engine. Called by the loop once per attempt.
+"""Builds the DeepSpeed configuration, optimizer and engine for a model.
 
-Its engine is always that of stage 3. Stages 1 and 2 are stage 3 whose weights stay gathered from one update to the next: so
-checkpoints, guards and digests are the same, and the stage may change between them.
+The engine always runs ZeRO stage 3. Stages 1 and 2 are emulated by keeping the weights gathered between updates. Checkpoints,
+guards and digests are therefore the same for all stages, and a job can resume with a different stage.
 """
 
 import sys
@@ -47,13 +47,13 @@ EPSILON = 1e-8
 
 
 def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
-    """The ds_config. Accumulation and learning rate are ours: DeepSpeed's own counters and schedulers stay unused."""
+    """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
     bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
     given = training.deepspeed.passthrough_config() if training.deepspeed else {}
     zero = given.get("zero_optimization", {})
     for offload in (zero.get("offload_param", {}), zero.get("offload_optimizer", {})):
         if offload.pop("nvme_path", None):
-            offload["device"] = "cpu"  # see on_disk.py
+            offload["device"] = "cpu"  # See engine/nvme_offload.py.
     if zero.get("stage", 3) < 3:
         zero |= {"stage": 3, "stage3_param_persistence_threshold": sys.maxsize}
     return {
@@ -62,27 +62,27 @@ def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str
         "managed_gradient_accumulation": False,
         "gradient_clipping": training.gradient_clipping,
         "zero_allow_untested_optimizer": True,
-        "zero_force_ds_cpu_optimizer": False,  # its kernels are compiled on the machine; torch has fused ones
+        "zero_force_ds_cpu_optimizer": False,  # It needs JIT compilation, unlike PyTorch's fused AdamW.
         "bf16": {"enabled": dtype == torch.bfloat16},
         "fp16": _fp16(training) | {"enabled": dtype == torch.float16},
-        "communication_data_type": "fp32",  # else ranks would add up gradients of 16 bits in 16 bits
+        "communication_data_type": "fp32",  # Otherwise 16-bit gradients are reduced in 16 bits.
         "data_types": {"grad_accum_dtype": "fp32"},
-        "timers": {"throughput": {"enabled": False}},  # it waits for the device before every forward pass
+        "timers": {"throughput": {"enabled": False}},  # The timer synchronizes before every forward pass.
         "zero_optimization": {
             "stage": 3,
             "overlap_comm": not device.is_cpu,
             "reduce_bucket_size": bucket,
             "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
-            "stage3_param_persistence_threshold": 0,  # no parameter is replicated: one rule for all of them
-            "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # else up to a billion stay gathered for the backward pass
-            "memory_efficient_linear": False,  # recomputation by layer already drops the gathered weights
+            "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
+            "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
+            "memory_efficient_linear": False,  # Activation checkpointing already frees the gathered weights.
             **zero,
         },
     }
 
 
 def _fp16(training: Training) -> dict[str, Any]:
-    """The loss scale: what is given, or DeepSpeed's defaults."""
+    """Return the job's fp16 loss scaling settings, or DeepSpeed's defaults."""
     given = training.deepspeed.fp16 if training.deepspeed else None
     return (given or Fp16()).model_dump(mode="json")
 
@@ -90,7 +90,10 @@ def _fp16(training: Training) -> dict[str, Any]:
 def build_engine(
     training: Training, device: Device, precision: Chosen, begins_with: WeightFiles | None, fresh: bool
 ) -> Engine:
-    """An initialised and checked engine. All ranks call it together. Not `fresh`: its weights are restored afterwards."""
+    """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
+
+    If `fresh` is false, the weights are placeholders that the caller must overwrite from a checkpoint.
+    """
     import_lazy_modules()
     dtype = precision.dtype
     config = settings(training, dtype, device)
@@ -98,22 +101,22 @@ def build_engine(
     model_config = transformers_config(training.model, training.get_sequence_length(), pretrained)
     model_config._experts_implementation = choose_expert_path(model_config, device.torch, dtype)
     init_distributed(device.backend)
-    with deepspeed.zero.Init(config_dict_or_path=config):  # its own dtype argument is ignored where fp16 is missing
+    with deepspeed.zero.Init(config_dict_or_path=config):  # Its dtype argument is ignored on devices without fp16.
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
-        # One of a single dimension begins as its class has made it, each time anew.
+        # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
         if not parameter.requires_grad and (begins_with is not None or len(gathered_shape(parameter)) > 1):
             raise ConfigurationError(
-                f"training.model: {name} is not trained, and would be in no checkpoint; take another model_type"
+                f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     if training.expert_parallel > 1:
-        if zero is not None and zero.stage != 3:  # out of a ConfigMap, which no API server has seen
+        if zero is not None and zero.stage != 3:  # The API server does not validate settings from a ConfigMap.
             raise ConfigurationError(EXPERTS_NEED_STAGE_3)
         distribute_experts(model, training.expert_parallel)
-    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # gathered as one, as each is recomputed as one
+    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
     reset_buffers(model, device.torch)
-    for buffer in model.buffers():  # another kind of processor may round them in another way
+    for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
     initialise(model, training.seed, lasting=fresh)
     check(model, device.torch, dtype)
@@ -149,7 +152,7 @@ def _initialize_engine(model: torch.nn.Module, training: Training, device: Devic
 
 
 def _optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
-    """Where it updates on the host, only the fused kernels are fast."""
+    """Create the AdamW optimizer. Updates on the CPU use the fused implementation, because the others are slow there."""
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     offloads = bool(zero and zero.offload_optimizer and zero.offload_optimizer.device is not OffloadDevice.NONE)
     groups = parameter_groups(model, training)

@@ -1,4 +1,4 @@
-"""One optimizer step over all ranks: micro-steps of forward and backward pass, then the update. Called by the loop."""
+"""Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update."""
 
 import time
 from collections.abc import Callable
@@ -22,30 +22,30 @@ from ciuic_trainer.train.optim.guards import Verdict
 from ciuic_trainer.train.optim.step_hook import NormGate
 
 Judge = Callable[[float, float], Verdict]
-"""Of loss and norm of the gradient."""
+"""Classifies a training step, given its loss and gradient norm."""
 
 
 @dataclass(frozen=True)
 class StepResult:
     loss: float
-    """Of the language model: mean over all tokens of the step, on all ranks."""
+    """The language model loss, averaged over all tokens of the step on all ranks."""
     gradient_norm: float
-    """Before clipping."""
+    """The global gradient norm before clipping."""
     verdict: Verdict
     stop: bool
-    """Some rank was asked to stop."""
+    """Whether any rank has received a stop request."""
     micro_losses: torch.Tensor
-    """Of this rank's micro-batches, each summed over its tokens."""
+    """The token-summed loss of each of this rank's micro-batches, of shape (micro_steps,)."""
     bad_gradient: str | None
     """The first parameter whose gradient was not finite."""
     load: ExpertLoad | None
-    """None where no experts are balanced."""
+    """The step's MoE expert load, or None if the model has no DeepSeek routers."""
     data_seconds: float
-    """That this rank waited for its samples."""
+    """The time in seconds that this rank waited for training data."""
 
     @property
     def applied(self) -> bool:
-        """False: the update was skipped on all ranks."""
+        """Whether the optimizer update was applied. If not, all ranks skipped it."""
         return self.verdict is Verdict.GOOD
 
 
@@ -57,7 +57,7 @@ class Stepper:
     balance: ExpertBalance
     samples: TokenSplit
     shares: tuple[int, ...]
-    """Samples of each rank in a micro-step."""
+    """The micro-batch size of each rank."""
     training: Training
     env: RankEnv
     device: Device
@@ -71,17 +71,17 @@ class Stepper:
         return self.samples_per_step(micro_steps) * self.training.get_sequence_length()
 
     def first_place(self, cursor: int, micro_step: int, rank: int) -> int:
-        """Of a micro-batch in the order of the samples."""
+        """Return the position in the shuffled sample order at which a rank's micro-batch starts."""
         return cursor + micro_step * sum(self.shares) + sum(self.shares[:rank])
 
     def tokens(self, order: SampleOrder, cursor: int, micro_step: int) -> torch.Tensor:
-        """This rank's, on the host."""
+        """Read this rank's micro-batch as a CPU tensor of shape (samples, length + 1)."""
         place = self.first_place(cursor, micro_step, self.env.rank)
         return torch.from_numpy(batch(self.samples, order, place, self.shares[self.env.rank]))
 
     @torch.no_grad()
     def loss_again(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
-        """Of the samples of an earlier step, with the weights as they are now; equal on all ranks."""
+        """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
         self.engine.eval()
         total = torch.zeros((), device=self.device.torch)
         for micro_step in range(micro_steps):
@@ -91,7 +91,7 @@ class Stepper:
         return float(total.item()) / self.tokens_per_step(micro_steps)
 
     def make(self, order: SampleOrder, cursor: int, micro_steps: int, judge: Judge) -> StepResult:
-        """Over `samples_per_step` samples from place `cursor` of the order on."""
+        """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
         tokens_per_step = self.tokens_per_step(micro_steps)
         micro_losses = torch.zeros(micro_steps, device=self.device.torch)
         data_seconds = 0.0
@@ -99,9 +99,10 @@ class Stepper:
             began = time.perf_counter()
             tokens = self.tokens(order, cursor, micro_step)
             data_seconds += time.perf_counter() - began
-            with self.balance.forward(), nullcontext() if micro_step else self.own_work.measured():
+            timing = self.own_work.measured() if micro_step == 0 else nullcontext()
+            with self.balance.forward(), timing:
                 loss = token_losses(self.engine, self.device.take(tokens))
-            # ZeRO averages over ranks: this makes the gradient that of the mean over all tokens of the step
+            # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all tokens of the step.
             objective = (loss + self.balance.take_loss()) * (self.env.world_size / tokens_per_step)
             self.engine.backward(objective)
             micro_losses[micro_step] = loss.detach()

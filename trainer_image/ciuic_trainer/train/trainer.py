@@ -270,7 +270,7 @@ class Trainer:
         self._save_if_due(final=True, stopping=True)
         self.profiler.after(self.state.step, final=True)
         self.log.record("end", step=self.state.step, reason="stopped")
-        self.log.say(f"stopped as asked after step {self.state.step}")
+        self.log.say(f"stopped on request after step {self.state.step}")
         self.progress.enter(Phase.EXIT)
 
     def _finish(self) -> None:
@@ -329,7 +329,7 @@ class Trainer:
         training = self.training
         memory = estimate_memory(training, self.env.world_size, cpu=self.device.is_cpu)
         self.log.say(
-            f"memory: about {memory}, with {training.get_micro_batch_size()} samples of {training.get_sequence_length()} tokens at once"
+            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and sequence length {training.get_sequence_length()}"
         )
 
     def _log_start(self) -> None:
@@ -354,7 +354,9 @@ class Trainer:
         self.log.say(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
-            self.log.say(f"no profile: training.profile.fromStep is {profile.from_step}, and step {step} is done")
+            self.log.say(
+                f"profiling is skipped: training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
+            )
         for message in self.precision.remarks:
             self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
 

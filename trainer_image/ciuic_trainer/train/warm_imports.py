@@ -1,13 +1,12 @@
-"""Imported by the agent's fork server, for the ranks that it forks: all that the trainer imports, also what it imports late."""
+"""Preloads all of the trainer's imports, including lazy ones, in the agent's fork server so that ranks start faster."""
 
 import sys
 
 UNUSED = ("boto3", "torchao")
-"""accelerate and transformers import them where they are installed, for SageMaker and for weights that are stored quantized. That
-takes a tenth of all."""
+"""These packages are hidden during preloading. accelerate and transformers would import them needlessly, adding 10% to the time."""
 
 for name in UNUSED:
-    sys.modules[name] = None  # type: ignore[assignment] # python's way to say that there is none
+    sys.modules[name] = None  # type: ignore[assignment] # None makes the import fail.
 try:
     from . import trainer
     from .engine import adapter

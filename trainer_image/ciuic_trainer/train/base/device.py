@@ -1,6 +1,6 @@
-"""The accelerator of this rank by its row of the vendor table: device, process group, seeds, threads. Used by the loop.
+"""Sets up a rank's accelerator, process group, random seeds and thread count.
 
-Nothing of a vendor is imported before its row says so.
+A vendor's PyTorch plugin is imported only when the job uses that vendor.
 """
 
 import importlib
@@ -24,15 +24,16 @@ from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 from .errors import ConfigurationError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
-"""The watchdog judges hangs before, at the latest after three times half an hour; this only ends a rank that has met the others,
-and that nobody watches."""
+"""The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
 
 
 @dataclass(frozen=True)
 class Device:
+    """Describes this rank's accelerator and its distributed backend."""
+
     torch: torch.device
     module: Any
-    """torch.cpu, torch.cuda, torch.npu ..."""
+    """The PyTorch device module, such as torch.cpu, torch.cuda or torch.npu."""
     backend: str
 
     @property
@@ -41,33 +42,35 @@ class Device:
 
     @property
     def has_bf16(self) -> bool:
-        """In hardware: on a CPU, and on NVIDIA's before Ampere, it works and is slow."""
+        """Whether the device has native bf16. CPUs and NVIDIA GPUs before Ampere only emulate it slowly."""
         if self.torch.type == "cuda":
             return tuple(self.module.get_device_capability(self.torch)) >= BF16_CAPABILITY
         return not self.is_cpu and bool(getattr(self.module, "is_bf16_supported", lambda: True)())
 
     @property
     def has_fp16(self) -> bool:
-        """Every accelerator has; a CPU may."""
+        """Whether the device supports fp16. All accelerators do, but only some CPUs."""
         return not self.is_cpu or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
 
     @property
     def has_fp8(self) -> bool:
-        """In hardware: NVIDIA's Ada, Hopper and what came after them."""
+        """Whether the device has native FP8, which requires NVIDIA Ada, Hopper or later."""
         return self.torch.type == "cuda" and tuple(self.module.get_device_capability(self.torch)) >= FP8_CAPABILITY
 
     @property
     def is_compiled_for(self) -> bool:
-        """Where kernels are short, many small ones take longer than their work; a CPU gains less than the compiler takes."""
+        """Whether torch.compile pays off. It saves kernel launches on accelerators, but costs more than it saves on a CPU."""
         return not self.is_cpu
 
     def take(self, tokens: Any) -> Any:
-        """From the host, without waiting until the device has computed what it was given before."""
+        """Copy a host tensor to the device without waiting for queued kernels."""
         return tokens if self.is_cpu else tokens.pin_memory().to(self.torch, non_blocking=True)
 
     def empty_cache(self) -> None:
-        """Gives back what the allocator keeps of memory that is free. Called where what comes next needs blocks of other sizes, on
-        all ranks at once: one that finds no room in the middle of a step does it there, and the others wait for it."""
+        """Release the unused memory of the caching allocator.
+
+        Call this on all ranks before allocation sizes change. Otherwise one rank may flush its cache mid-step and delay the rest.
+        """
         if not self.is_cpu:
             self.module.empty_cache()
 
@@ -76,7 +79,7 @@ BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
 
 
 def room(device: Device, env: RankEnv) -> MemoryBudget:
-    """What every rank may use, the least of all. All ranks call it together."""
+    """Return the host and device bytes available per rank, as the minimum over all ranks. All ranks must call this."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     limit = cgroup_memory.read_memory_stats().limit_bytes
     container = min(physical, limit or physical) - env.memory_tier_bytes
@@ -97,13 +100,13 @@ def vendor_of(env: RankEnv) -> Vendor:
 
 
 DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}
-"""What the libraries of the vendors read when they are first used. A value that is there already stays."""
+"""These variables make vendor libraries deterministic. They are read on first use and never override the user's values."""
 
 
 def open_device(env: RankEnv, *, deterministic: bool) -> Device:
-    """This rank's device. Arithmetic is always deterministic where that costs little (CPU)."""
+    """Select and configure this rank's device, or raise ConfigurationError. CPUs always use deterministic algorithms."""
     vendor = vendor_of(env)
-    os.environ["DS_ACCELERATOR"] = vendor.device  # DeepSpeed guesses otherwise, and warns
+    os.environ["DS_ACCELERATOR"] = vendor.device  # Otherwise DeepSpeed guesses and logs a warning.
     if vendor.plugin is not None:
         importlib.import_module(vendor.plugin)
     if deterministic or vendor.device == "cpu":
@@ -120,7 +123,7 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
 
 
 def make_deterministic() -> None:
-    """The same bits from the same input. An operator that has no such form ends the attempt with its name."""
+    """Enable bitwise reproducibility. An operation without a deterministic implementation then raises an error."""
     for name, value in DETERMINISTIC_ENV.items():
         os.environ.setdefault(name, value)
     torch.use_deterministic_algorithms(True)
@@ -129,7 +132,7 @@ def make_deterministic() -> None:
 
 
 def join(env: RankEnv, device: Device) -> None:
-    """The process group of all ranks. DeepSpeed makes others, and names no time for them."""
+    """Join the default process group, and set the default timeout for the groups that DeepSpeed creates later."""
     groups: Any = torch.distributed.distributed_c10d
     groups.default_pg_timeout = groups.default_pg_nccl_timeout = COLLECTIVE_TIMEOUT
     torchrun_has_one = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
@@ -147,7 +150,7 @@ def join(env: RankEnv, device: Device) -> None:
 
 
 def seed_everything(device: Device, seed: int, epoch: int, rank: int) -> None:
-    """Called at the start of each epoch. Data order and initialisation do not depend on it."""
+    """Seed all random number generators for an epoch. Data order and weight initialization do not use them."""
     mixed = int(np.random.SeedSequence((seed, epoch, rank)).generate_state(1)[0])
     random.seed(mixed)
     np.random.seed(mixed)

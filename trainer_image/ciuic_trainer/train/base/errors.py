@@ -1,25 +1,25 @@
-"""What stops a rank with one sentence instead of a traceback. Caught in __main__ only."""
+"""Errors that end a rank with a one-line message instead of a traceback."""
 
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # the image makes its example data before it has the rest of our code
+if TYPE_CHECKING:  # The image build tokenizes the example data before ciuic_api is installed.
     from ciuic_api.wire.messages import Rollback
 
 
 class TrainerError(Exception):
-    """The sentence names what is wrong and what to change."""
+    """Training failed for a known reason. The message states the problem and the remedy."""
 
 
 class ConfigurationError(TrainerError):
-    """Configuration, data and accelerator do not fit together."""
+    """The training configuration is invalid or does not match the data or the accelerator."""
 
 
 class RestoreError(TrainerError):
-    """The checkpoint is not of this rank, world, model or data, or did not come back whole."""
+    """The checkpoint is damaged, or belongs to a different rank, world size, model or dataset."""
 
 
 class DamagedError(RestoreError):
-    """This rank's part of the checkpoint did not come back as it was saved."""
+    """The state restored from this rank's checkpoint shard differs from what was saved."""
 
 
 class PeerDamagedError(RestoreError):
@@ -27,7 +27,7 @@ class PeerDamagedError(RestoreError):
 
 
 class DivergedError(TrainerError):
-    """The model's numbers went wrong, and skipping steps does not help."""
+    """Training has diverged and skipping steps does not help. The error carries a rollback request."""
 
     def __init__(self, message: str, asks: "Rollback") -> None:
         super().__init__(message)
@@ -35,4 +35,4 @@ class DivergedError(TrainerError):
 
 
 class DisagreementError(TrainerError):
-    """Ranks hold different values of something that they must hold alike."""
+    """State that must be identical on all ranks differs between them."""

@@ -1,10 +1,10 @@
-"""Copies of all ranks' shards in their memory tiers. Used by `checkpoint`, and by `ciuic_trainer.checkpoint` for own scripts.
+"""Writes each rank's snapshot to the memory tier, for both the built-in trainer and custom scripts.
 
-Training waits only until its tensors are in the buffer. A thread adds the checksum and commits them, and the agent uploads
-them afterwards. Before the next copy the thread is waited for: which copies are made does not depend on its speed.
+Training blocks only while tensors are copied to the buffer. A background thread then computes the checksum and commits the
+snapshot, and the agent uploads it. The next snapshot waits for that thread, so thread timing never changes which steps are saved.
 
-A checkpoint is of use only when all ranks have it, so all decide alike: each says whether it can, and the copy is made
-when every one can. Collectives are called here, never in the thread: they would come in another order on each rank.
+A snapshot is usable only if every rank has its shard, so the ranks vote before writing. Collectives run on the main thread only,
+which keeps their order the same on all ranks.
 """
 
 import time
@@ -40,13 +40,13 @@ _POLL_SECONDS = 0.05
 
 
 class Copy(NamedTuple):
-    """A buffer that this rank may write, as every other may write its own."""
+    """Holds this rank's buffer for a snapshot that all ranks have agreed to write."""
 
     reservation: Reservation
     persist: bool
-    """It is uploaded."""
+    """Whether the snapshot will be uploaded to S3."""
     final: bool
-    """Nothing comes after it, so `write` waits until it is complete."""
+    """Whether this is the last snapshot before exit, in which case `write` waits for the commit."""
 
 
 def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
@@ -57,6 +57,8 @@ def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
 
 
 class Copying:
+    """Writes and reads this rank's snapshots in coordination with the other ranks."""
+
     def __init__(
         self,
         env: RankEnv,
@@ -65,8 +67,11 @@ class Copying:
         skipped: Callable[[int, str, str], None],
         phase: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        """`skipped` is told step, reason and message when no copy is made, or none that is uploaded. `phase` tells the agent
-        that this rank copies."""
+        """Create a snapshot writer for this rank.
+
+        `on_skipped` receives the step, reason and message when a snapshot or its upload is skipped.
+        `phase` returns a context manager that reports the checkpoint phase to the agent.
+        """
         self._env = env
         self._device = device
         self._sender = sender
@@ -77,22 +82,22 @@ class Copying:
         self._committing = Background("commit")
 
     def prepare(self, state: Snapshot, growth_bytes: int = 0) -> None:
-        """Room for shards like this one, and what will be added to it. Raises MemoryTierFull."""
+        """Allocate snapshot buffers for the size of `state` plus `growth_bytes`. Raises MemoryTierFull."""
         if self._env.checkpoint_every_steps or self._env.memory_every_steps:
             self._tier.prepare(self._layout(state, 0).total_bytes + growth_bytes, self._env.local_world_size)
 
     @contextmanager
     def read(self, checkpoint: CheckpointId) -> Iterator[Shard]:
-        """From the memory tier, where the agent has put and verified it.
+        """Open this rank's checkpoint shard in the memory tier, where the agent has placed and verified it.
 
-        The agent is told when it turns out to be damaged: the next attempt would restore it again.
+        A DamagedError inside the context is reported to the agent, so that the next attempt does not restore the same shard.
         """
         pinned, payload = self._tier.open_verified(checkpoint)
         with pinned:
             shard = parse_shard(payload)
             expected = ShardIdentity(checkpoint=checkpoint, rank=self._env.rank, world_size=self._env.world_size)
             if shard.identity != expected:
-                raise RestoreError(f"asked for {expected}, the shard says {shard.identity}")
+                raise RestoreError(f"expected checkpoint shard {expected}, but found {shard.identity}")
             try:
                 yield shard
             except DamagedError as error:
@@ -107,12 +112,10 @@ class Copying:
         )
 
     def reserve(self, step: int, *, final: bool, stopping: bool) -> Copy | None:
-        """All ranks get one, or none does.
+        """Reserve a snapshot buffer on every rank, or return None on all ranks if any has no free buffer.
 
-        `final`: nothing comes after it, so wait for a free buffer, and have it uploaded. `stopping`: the process must end
-        within its grace period; else it waits for as long as earlier uploads take.
-
-        Raises what has gone wrong with the copy before, after `write`.
+        A `final` snapshot waits for a free buffer and is uploaded. With `stopping`, the grace period limits that wait.
+        An error from the background commit of the previous snapshot is raised here.
         """
         self._committing.join()
         started = time.monotonic()
@@ -120,24 +123,26 @@ class Copying:
         persist = cadence > 0 and (final or step % cadence == 0)
         if persist and not final and not self.all(not self._tier.upload_pending()):
             persist = False
-            self._skipped(step, "UploadPending", "an earlier checkpoint is still being uploaded: this one stays here")
+            self._skipped(
+                step, "UploadPending", "an earlier checkpoint is still being uploaded, so this one stays in memory only"
+            )
         reservation = self._reserve_on_all(persist=persist)
-        # Ranks began at different moments, and leave together: whoever stayed alone would hang in the next round.
+        # Each rank has its own start time, so they vote on the timeout. A rank that retried alone would hang.
         while (
             reservation is None
             and final
             and self.all(not stopping or time.monotonic() < started + self._env.grace_seconds)
         ):
-            with self._phase():  # anew each time, which is a movement: no rank hangs, however long the upload takes
+            with self._phase():  # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
                 time.sleep(_POLL_SECONDS)
             reservation = self._reserve_on_all(persist=persist)
         if reservation is None:
-            self._skipped(step, "NoFreeBuffer", "all buffers of the memory tier are being read: no copy was made")
+            self._skipped(step, "NoFreeBuffer", "the snapshot was skipped because all memory tier buffers are in use")
             return None
         return Copy(reservation, persist, final)
 
     def write(self, copy: Copy, step: int, state: Snapshot) -> int:
-        """Its size in bytes. `state` may change afterwards."""
+        """Copy `state` to the reserved buffer and return its size in bytes. The caller may then modify the tensors."""
         shard = self._layout(state, step)
         try:
             payload = self._fill(copy.reservation, shard, state)
@@ -150,7 +155,7 @@ class Copying:
         return shard.total_bytes
 
     def all(self, ours: bool) -> bool:
-        """Whether every rank says so. All call it together; a script with one rank may have no process group."""
+        """Return whether the value is true on every rank. All ranks must call this; a single rank needs no process group."""
         if self._env.world_size == 1:
             return ours
         answer = torch.tensor(int(ours), dtype=torch.int32, device=self._device)
@@ -158,7 +163,7 @@ class Copying:
         return bool(answer.item())
 
     def _fill(self, reservation: Reservation, shard: ShardLayout, state: Snapshot) -> torch.Tensor:
-        """The payload, in the buffer. Each tensor goes there at once: no other copy of it is made on the host."""
+        """Copy each tensor directly into the snapshot buffer, and return the payload as a flat uint8 tensor."""
         reservation.begin(shard.total_bytes)
         payload = self._mapped.payload(reservation)[: shard.total_bytes]
         reservation.write(memoryview(shard.header), 0)
@@ -169,8 +174,10 @@ class Copying:
         return payload
 
     def _commit(self, copy: Copy, checkpoint: CheckpointId, payload: torch.Tensor) -> None:
-        """In the thread. The checksum is of what is in the buffer, since the tensors have changed: whether they came there whole is
-        told by their digests, at a restore."""
+        """Checksum and commit a snapshot on the background thread.
+
+        The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on restore.
+        """
         with copy.reservation:
             crc32 = zlib.crc32(payload.numpy().data)
             self._tier.commit(

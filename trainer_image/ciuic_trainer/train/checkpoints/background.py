@@ -1,4 +1,4 @@
-"""Work that training does not wait for until it needs its result. Used by copying.py."""
+"""Runs a task on a background thread while training continues."""
 
 import atexit
 import threading
@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 
 class Background:
-    """One piece of work at a time, in a thread. The process does not end before it is done, unless it is killed."""
+    """Runs one task at a time on a thread. A normal process exit waits for the task."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
-        atexit.register(self.join)  # the trainer leaves in a way that waits for no thread
+        atexit.register(self.join)  # The trainer exits with os._exit, which does not wait for threads.
 
     def begin(self, work: Callable[[], None]) -> None:
         self.join()
@@ -20,7 +20,7 @@ class Background:
         self._thread.start()
 
     def join(self) -> None:
-        """Until it is done. Raises what it raised."""
+        """Wait for the background task and re-raise its exception, if any."""
         if self._thread is None:
             return
         self._thread.join()

@@ -1,7 +1,7 @@
-"""What every rank holds alike is compared between the ranks, by digest. Used by the loop and checkpoint.py.
+"""Checks that replicated state is identical on all ranks by comparing digests.
 
-Parameters and moments exist once under ZeRO-3; persistent buffers, the loop's state and the configuration exist on every
-rank. Where they drift apart (a flipped bit, a wrong version), the ranks would train different models without a sign.
+ZeRO-3 shards parameters and Adam moments, but every rank has its own persistent buffers, loop state and configuration. If those
+differ, for example after a bit flip or with mixed versions, the ranks silently train different models.
 """
 
 import hashlib
@@ -23,10 +23,10 @@ _SIGN = 1 << 63
 
 
 def require(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
-    """Raises DisagreementError on every rank alike. All ranks call it together."""
+    """Raise RankMismatchError on every rank if replicated state differs between ranks. All ranks must call this."""
     ours = {
         "configuration": _digest(training.model_dump_json().encode()),
-        "state of the training": _digest(msgspec.json.encode(train)),
+        "training state": _digest(msgspec.json.encode(train)),
     }
     for name, buffer in buffers(engine).items():
         ours[name] = _digest(buffer.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
@@ -39,11 +39,13 @@ def require(engine: Engine, train: TrainState, training: Training, device: Devic
 
 
 def disagreement(found: Mapping[str, Sequence[int]]) -> str | None:
-    """About the first thing whose digests, one of each rank, are not all equal. Pure."""
+    """Describe the first entry whose per-rank digests differ, or return None if all ranks agree."""
     for name, digests in found.items():
         common, _ = max(Counter(digests).items(), key=lambda item: (item[1], -digests.index(item[0])))
         if others := [str(rank) for rank, digest in enumerate(digests) if digest != common]:
-            return f"rank {', '.join(others)} of {len(digests)} has another {name} than rank {digests.index(common)}"
+            return (
+                f"rank {', '.join(others)} of {len(digests)} has a different {name} than rank {digests.index(common)}"
+            )
     return None
 
 

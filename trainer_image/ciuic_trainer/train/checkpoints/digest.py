@@ -1,7 +1,7 @@
-"""A digest of partitioned tensors that does not depend on how they are partitioned. Used by state.py.
+"""Computes a digest of sharded tensors that is independent of the sharding.
 
-It is a sum modulo 2^64 over all elements of their bits, weighted by place and name: the digests of the ranks add up to
-the digest of the whole, and two swapped elements or tensors change it.
+The digest is the sum, modulo 2^64, of each element's bits weighted by its index and tensor name. Per-rank digests therefore add
+up to the global digest, and swapping two elements or tensors changes it.
 """
 
 import zlib
@@ -17,19 +17,19 @@ _MASK64 = (1 << 64) - 1
 
 @dataclass(frozen=True)
 class Piece:
-    """A run of elements of the tensor `name` inside a flat tensor."""
+    """Locates a contiguous range of a named tensor inside a flat tensor."""
 
     name: str
     offset: int
-    """In the flat tensor."""
+    """The index of the range's first element in the flat tensor."""
     start: int
-    """In the named tensor."""
+    """The index of the range's first element in the named tensor."""
     size: int
 
 
 @torch.no_grad()
 def digest(flat: torch.Tensor, pieces: Sequence[Piece]) -> int:
-    """Of the fp32 elements of `flat` that belong to `pieces`."""
+    """Return the 64-bit digest of the given segments of `flat`, an fp32 tensor of shape (elements,)."""
     bits = flat.view(torch.int32)
     places = torch.arange(min(_CHUNK, max((piece.size for piece in pieces), default=0)), device=flat.device)
     sums = []
@@ -38,13 +38,13 @@ def digest(flat: torch.Tensor, pieces: Sequence[Piece]) -> int:
             size = min(_CHUNK, piece.size - low)
             chunk = bits[piece.offset + low : piece.offset + low + size].long()
             at_first_place = (piece.start + low + 1) * chunk.sum()
-            weighted = at_first_place + chunk.mul_(places[:size]).sum()  # torch.dot takes no integers on a GPU
+            weighted = at_first_place + chunk.mul_(places[:size]).sum()  # torch.dot has no integer GPU kernel.
             sums.append(weighted * (zlib.crc32(piece.name.encode()) | 1))
     return int(torch.stack(sums).sum().item()) & _MASK64 if sums else 0
 
 
 def whole(ours: Mapping[str, int], device: torch.device) -> dict[str, int]:
-    """Digests of all ranks' parts together. All ranks call it together, with the same names."""
+    """Sum per-rank digests into global digests. All ranks must call this with the same keys."""
     totals = torch.tensor([part - (part >> 63 << 64) for part in ours.values()], dtype=torch.int64, device=device)
-    torch.distributed.all_reduce(totals)  # wraps around, as the digest does
+    torch.distributed.all_reduce(totals)  # Overflow is intended: the digest is modulo 2^64.
     return {name: int(total) & _MASK64 for name, total in zip(ours, totals, strict=True)}

@@ -1,4 +1,4 @@
-"""When the built-in trainer keeps its state, and how it comes back. Called by the loop after every step."""
+"""Saves and restores the checkpoints of the built-in trainer."""
 
 import time
 from functools import partial
@@ -44,7 +44,10 @@ class Checkpoints:
         self._copying.prepare(snapshot(engine, TrainState(), device, run))
 
     def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
-        """And whether the random generators came back: those of another world size do not."""
+        """Load a checkpoint and return the loop state and whether the RNG state was restored. Raises RestoreError.
+
+        The RNG state is not restored after a change of world size.
+        """
         started = time.monotonic()
         with self._copying.read(checkpoint) as shard:
             train = restore(shard, self._engine, self._device, self._run)
@@ -58,10 +61,14 @@ class Checkpoints:
         return self._copying.due(step, final=final)
 
     def save(self, train: TrainState, *, final: bool, stopping: bool) -> None:
-        """`final` and `stopping` as in `Copying.reserve`. The record says how long training waited, for the copy before too."""
+        """Check the training state and write a snapshot. See `SnapshotWriter.reserve` for `final` and `stopping`.
+
+        The logged duration is the time that training was blocked, including the wait for the previous snapshot.
+        Raises DivergedError if the state is not finite, or RankMismatchError if it differs between ranks.
+        """
         started = time.monotonic()
         if not self._copying.all(finite(self._engine)):
-            why = f"step {train.step}: parameters or moments are not finite; no checkpoint is made of them"
+            why = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
             raise DivergedError(why, back(train.guard.newest, train.consumed_samples, why))
         require(self._engine, train, self._training, self._device)
         copy = self._copying.reserve(train.step, final=final, stopping=stopping)
@@ -81,7 +88,7 @@ class Checkpoints:
         )
 
     def _say(self, step: int, reason: str, message: str) -> None:
-        self._sender.send(RankWarning(self._env.rank, reason, f"step {step}: {message}"))
+        self._sender.send(RankWarning(self._env.rank, reason, f"Step {step}: {message}."))
         self._log.record("checkpoint-skipped", step=step, reason=reason)
         self._log.say(f"step {step}: {message}")
 

@@ -1,11 +1,11 @@
-"""Everything of a rank that changes during training, as tensors and JSON, out of the engine and back into it.
+"""Converts a rank's mutable training state to and from the tensors and JSON of a checkpoint shard.
 
-Used by checkpoint.py. What the shard holds is decided here alone; a test compares a restored rank with one that was
-never interrupted, attribute by attribute, and fails on anything that this file forgets.
+This module defines the content of a shard. A test compares a restored rank with an uninterrupted one, attribute by attribute, to
+catch any state that is missing here.
 
-Tensors: `parameters.<i>`, `exp_avg.<i>`, `exp_avg_sq.<i>` (this rank's fp32 part of sub-group i, see shared/partitions.py),
-`buffer.<name>`, `rng.<generator>`. Which parameters are in which sub-group stands in `layout` and may be another one when
-the shard is restored: a changed schedule of the learning rate makes other groups.
+The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of ZeRO sub-group i),
+`buffer.<name>` and `rng.<generator>`. The `layout` section lists the parameters of each sub-group. The grouping may differ on
+restore, because it depends on the learning rate schedule.
 """
 
 import math
@@ -48,20 +48,20 @@ class TrainState(msgspec.Struct, kw_only=True):
     """
 
     step: int = 0
-    """Completed optimizer steps, skipped ones included."""
+    """The number of completed optimizer steps, including skipped ones."""
     consumed_samples: int = 0
-    """The cursor: places of the sample order that were used or left out, by all ranks together."""
+    """The data cursor: the number of samples that all ranks together have used or skipped."""
     samples_per_step: int = 0
-    """As the job has it, before anything accumulates more or less."""
+    """The configured global batch size, before any adjustment of gradient accumulation."""
     skipped_steps: int = 0
     evaluated_at: int | None = msgspec.field(default=None, name="last_eval_step")
     eval_loss: float | None = None
     held_out_samples: int = msgspec.field(default=0, name="eval_samples")
-    """That the losses below are of; 0: not known."""
+    """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
     best_eval_loss: float | None = None
     best_eval_step: int | None = None
     best_checkpoint: CheckpointId | None = None
-    """Of those that went to S3 right after an evaluation, the one with the lowest loss: it stays there."""
+    """The uploaded checkpoint with the lowest evaluation loss. Retention never deletes it."""
     best_checkpoint_loss: float | None = None
     mixture: Mixture = Mixture()
     annealing: Annealing = msgspec.field(default=Annealing(), name="reduce_on_plateau")
@@ -72,14 +72,14 @@ class TrainState(msgspec.Struct, kw_only=True):
 @dataclass(frozen=True)
 class Snapshot:
     tensors: dict[str, torch.Tensor]
-    """Live, not copied: valid until the next optimizer step."""
+    """These are the live tensors, not copies, so they are valid only until the next optimizer step."""
     state: dict[str, Any]
 
     def specs(self) -> list[TensorSpec]:
         return [TensorSpec(name, DTYPES[t.dtype], tuple(t.shape)) for name, t in self.tensors.items()]
 
     def raw(self, spec: TensorSpec) -> torch.Tensor:
-        """Its bytes, on the device where it is."""
+        """Return a tensor's bytes as a flat uint8 tensor on the same device."""
         return self.tensors[spec.name].detach().contiguous().reshape(-1).view(torch.uint8)
 
     def data(self, spec: TensorSpec) -> memoryview:
@@ -103,16 +103,16 @@ def snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata
 
 
 def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | None) -> TrainState:
-    """The inverse of `snapshot`. Raises RestoreError when the shard is not of this job, or did not come back whole."""
+    """Load a checkpoint shard into the engine and return the loop state. Raises RestoreError if incompatible or damaged."""
     state = shard.state
     if run is not None:
         _require_compatible(load_section(shard, "run", RunMetadata), run)
     train = load_section(shard, "train", TrainState)
     ours = buffers(engine)
-    generators = random_generators(device)[0] if state["rng"] else {}  # those of another world were of other ranks
+    generators = random_generators(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
     expected = {*_partitioned_names(len(state["layout"])), *ours, *generators}
     if missing := sorted(expected ^ shard.specs.keys()):
-        raise RestoreError(f"the checkpoint and this trainer do not agree on {', '.join(missing[:5])}")
+        raise RestoreError(f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}")
     with engine.overwrite_master_weights():
         _restore_partitions(shard, engine)
     for name, buffer in ours.items():
@@ -125,25 +125,27 @@ def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | Non
         restore_random_generators(shard, device)
     came, saved = digests(engine), state["digests"]
     if whole(came, device.torch) != whole(saved, device.torch):
-        if came == saved:  # only the others tell their agents, so that no sound node is blamed
-            raise PeerDamagedError("the part of another rank differs from what was saved")
-        raise DamagedError("parameters or optimizer state differ from what was saved, though the checksum holds")
+        if came == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
+            raise PeerDamagedError("the checkpoint shard of another rank differs from what was saved")
+        raise DamagedError(
+            "the restored parameters or optimizer state differ from what was saved, although the shard's checksum is valid"
+        )
     return train
 
 
 def finite(engine: Engine) -> bool:
-    """Whether all parameters and moments of this rank are. A sum is not when one of its parts is not, and takes no memory."""
+    """Return whether this rank's parameters and Adam moments are all finite. Testing their sums avoids allocating masks."""
     return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned(engine).values())
 
 
 def _restore_partitions(shard: Shard, engine: Engine) -> None:
-    """Parameter by parameter, since the sub-groups may be others than when the shard was written."""
+    """Load weights and Adam moments one parameter at a time, because the sub-groups may have changed since the save."""
     ours, saved = _layout(engine), shard.state["layout"]
     shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (ours, saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
         raise RestoreError(
-            f"the checkpoint has another {differing[0]} ({saved_shapes.get(differing[0])}, here"
-            f" {shapes.get(differing[0])}) and {len(differing) - 1} more differences; it is of another model"
+            f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in the"
+            f" checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters differ"
         )
     targets = {place.parameter: place for place in iter_partitions(ours, shard.identity.world_size)}
     tensors = _partitioned(engine)

@@ -1,7 +1,7 @@
-"""How many samples of a micro-step each rank takes: equally many, or as many as its device is fast. Pure; used by the loop.
+"""Divides the samples of a micro-step among the ranks, equally or in proportion to their speed.
 
-All ranks make the same number of micro-steps, and the loss is the mean over all tokens, whoever had them. The samples of a
-step and their order do not depend on the shares.
+All ranks run the same number of micro-steps, and the loss is the mean over all tokens. The split does not affect which samples
+a step uses or their order.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 
 
 def shares(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
-    """Samples of each rank. `speeds` were measured where training.autoRankWeights asks for it."""
+    """Return each rank's micro-batch size. `speeds` holds the measurements for training.autoRankWeights, if enabled."""
     weights = speeds or training.rank_weights or (1,) * world_size
     if len(weights) != world_size:
         raise ConfigurationError(

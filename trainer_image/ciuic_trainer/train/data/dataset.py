@@ -1,8 +1,7 @@
-"""Token shards and the samples in them. Used by the loop, evaluate.py.
+"""Reads fixed-length samples from token shards.
 
-A folder made by tokenize.py holds manifest.json and raw little-endian uint32 shards, which are memory-mapped (shards.py).
-Sample i of a split is `length + 1` tokens at a place found by arithmetic, so inputs and next-token targets have `length`
-each. Training reads them in the order of order.py.
+A dataset written by `ciuic-tokenize` consists of manifest.json and raw little-endian uint32 shards. A sample is `length + 1`
+consecutive tokens at a computed offset, which gives `length` inputs and `length` next-token targets.
 """
 
 import bisect
@@ -47,9 +46,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     format: str
     dtype: str
     vocabulary_size: int
-    """Every token is below it."""
+    """Every token ID in the dataset is less than this value."""
     end_token: int
-    """Stands between two documents."""
+    """The ID of the token that separates documents."""
     tokenizer_crc32: int
     shards: tuple[Shard, ...]
 
@@ -57,7 +56,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return sum(shard.tokens for shard in self.shards if shard.split == split)
 
     def digest(self) -> str:
-        """Equal for equal tokens: stored in checkpoints, compared when one is restored."""
+        """Return a fingerprint of the dataset, which checkpoints store to detect changed data on restore."""
         return f"{zlib.crc32(msgspec.json.encode(self)):08x}"
 
 
@@ -67,7 +66,7 @@ def read_manifest(folder: Path) -> Manifest:
     except OSError as error:
         raise ConfigurationError(
             f"training.data.path: {folder / MANIFEST} cannot be read ({error.strerror});"
-            " make the folder with `ciuic-tokenize TEXT... FOLDER`"
+            " create the dataset with `ciuic-tokenize TEXT... DIRECTORY`"
         ) from error
 
 
@@ -79,26 +78,26 @@ def parse_manifest(data: bytes, where: str) -> Manifest:
     if (manifest.format, manifest.dtype) != (FORMAT, DTYPE):
         raise ConfigurationError(
             f"training.data.path: {where} has format {manifest.format!r} with {manifest.dtype!r} tokens;"
-            f" this version reads {FORMAT!r} with {DTYPE!r}: make the folder again with the tokenize command"
+            f" this version requires {FORMAT!r} with {DTYPE!r}; recreate the dataset with `ciuic-tokenize`"
         )
     return manifest
 
 
 class TokenFiles(Protocol):
-    """A folder of shards, on a disk or in S3."""
+    """Provides the token shards of one dataset, from a local directory or an S3 prefix."""
 
     name: str
     manifest: Manifest
 
     def tokens(self, shard: Shard) -> Tokens:
-        """Waits until they are there."""
+        """Return a shard's tokens, of shape (tokens,), blocking until the shard is available."""
 
     def expect(self, split: Split, shards: Sequence[Shard]) -> None:
-        """They are read next, in about this order, and no others of the split."""
+        """Announce which shards of the split are read next, in approximate order. Its other shards may be released."""
 
 
 def longest_sample(sources: Sequence[TokenFiles], splits: Sequence[Split]) -> int:
-    """Tokens, such that each source has a sample in each split."""
+    """Return the largest sequence length for which every source has at least one sample in every given split."""
     return min(
         max((shard.tokens - 1 for shard in files.manifest.shards if shard.split == split), default=0)
         for files in sources
@@ -107,7 +106,7 @@ def longest_sample(sources: Sequence[TokenFiles], splits: Sequence[Split]) -> in
 
 
 class TokenSplit:
-    """The samples of one split of all sources, in the order of the text."""
+    """Indexes the training or held-out samples of all data sources, without shuffling."""
 
     def __init__(
         self,
@@ -118,7 +117,7 @@ class TokenSplit:
         needed: bool = True,
         progress: ProgressWriter | None = None,
     ) -> None:
-        """`needed`: each source must have samples. `progress`: is told of reading, where somebody watches."""
+        """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
         self._progress = progress
         self._sources = sources
         self._split = split
@@ -132,13 +131,13 @@ class TokenSplit:
         self.sizes = tuple(
             tuple((shard.tokens - 1) // length for owner, shard in self._shards if owner is files) for files in sources
         )
-        """Samples of each shard of each source."""
+        """The number of samples in each shard, indexed by source and then by shard."""
         self._ends = list(itertools.accumulate(itertools.chain(*self.sizes)))
         empty = [files for files, sizes in zip(sources, self.sizes, strict=True) if not sizes]
         if needed and empty:
             raise ConfigurationError(
                 f"training.data.path: {empty[0].name} has no {split} shard longer than training.sequenceLength ="
-                f" {length} tokens; lower sequenceLength or bring more text"
+                f" {length} tokens; lower sequenceLength or add more text"
                 + (", or turn evaluation off" if split is Split.HELD_OUT else "")
             )
 
@@ -146,32 +145,33 @@ class TokenSplit:
         return self._ends[-1]
 
     def __getitem__(self, sample: int) -> Tokens:
-        """`length + 1` tokens."""
+        """Return the tokens of one sample, of shape (length + 1,)."""
         number = self.shard(sample)
         start = (sample - (self._ends[number - 1] if number else 0)) * self._length
         files, shard = self._shards[number]
         return files.tokens(shard)[start : start + self._length + 1]
 
     def read(self, samples: Sequence[int]) -> npt.NDArray[np.int64]:
-        """(count, length + 1). How long that takes is up to the storage: no step hangs because of it."""
+        """Read samples into an array of shape (samples, length + 1). Slow storage counts as data loading, not as a hung step."""
         with self._progress.within(Phase.DATA) if self._progress is not None else nullcontext():
             return np.array([self[sample] for sample in samples], dtype=np.int64)
 
     def shard(self, sample: int) -> int:
-        """Its number, over all sources."""
+        """Return the index, counted across all sources, of the shard that contains a sample."""
         return bisect.bisect_right(self._ends, sample)
 
     def expect(self, numbers: Sequence[int]) -> None:
-        """The shards that are read from now on, the first ones first. No others can be: nobody would bring them."""
+        """Request the shards that are read next, most urgent first. Only requested shards are downloaded and can be read."""
         wanted = [self._shards[number] for number in numbers]
         for source in self._sources:
             source.expect(self._split, [shard for files, shard in wanted if files is source])
 
 
 def batch(split: TokenSplit, order: SampleOrder, first_place: int, count: int) -> npt.NDArray[np.int64]:
-    """The samples at places [first_place, first_place + count): (count, length + 1)."""
+    """Read `count` consecutive samples of the shuffled order into an array of shape (count, length + 1)."""
     samples = [order.sample(place) for place in range(first_place, first_place + count)]
     ahead = order.ahead(first_place)
-    beyond = [shard for shard in map(split.shard, samples) if shard not in ahead]  # where a short window ends
+    # A batch can extend past the prefetched windows if they are short.
+    beyond = [shard for shard in map(split.shard, samples) if shard not in ahead]
     split.expect(tuple(dict.fromkeys((*beyond, *ahead))))
     return split.read(samples)

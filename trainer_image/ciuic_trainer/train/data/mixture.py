@@ -1,7 +1,7 @@
-"""Which source a sample comes from: by arithmetic, so that one cursor over all of them is enough. Used by order.py.
+"""Interleaves weighted data sources deterministically, so that a single cursor describes the position in all of them.
 
-Places are dealt to the sources in a pattern that repeats itself and holds each as often as its weight says, evenly spread.
-When the weights change, every source goes on where it is.
+Positions are assigned to sources in a repeating, evenly spread pattern that follows the weights. When the weights change, each
+source continues from its current position.
 """
 
 from bisect import bisect_left
@@ -13,16 +13,16 @@ import msgspec
 
 
 class Mixture(msgspec.Struct, frozen=True, kw_only=True):
-    """Kept in checkpoints."""
+    """Holds the weights of the data sources and the position at which they took effect. It is stored in checkpoints."""
 
     weights: tuple[int, ...] = (1,)
     since: int = msgspec.field(default=0, name="start_cursor")
-    """The place from which on they hold."""
+    """The data cursor at which the current weights took effect."""
     taken: tuple[int, ...] = msgspec.field(default=(0,), name="consumed_per_source")
-    """Samples of each source before it."""
+    """The number of samples consumed from each source before the current weights took effect."""
 
     def locate(self, place: int) -> tuple[int, int]:
-        """The source, and the place in it."""
+        """Map a global sample position to a source index and a position within that source."""
         pattern = _pattern(self.weights)
         rounds, index = divmod(place - self.since, len(pattern.sources))
         source = pattern.sources[index]
@@ -30,7 +30,7 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
         return source, self.taken[source] + rounds * len(places) + bisect_left(places, index)
 
     def until(self, place: int) -> tuple[int, ...]:
-        """Samples of each source before this place: where it goes on."""
+        """Return the number of samples consumed from each source before a global position."""
         pattern = _pattern(self.weights)
         rounds, index = divmod(place - self.since, len(pattern.sources))
         return tuple(
@@ -39,7 +39,7 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def changed(self, weights: Sequence[int], place: int) -> "Mixture":
-        """As it is from this place on."""
+        """Return a data mixture that uses the given source weights from `position` onward."""
         if tuple(weights) == self.weights:
             return self
         taken = self.until(place) if len(weights) == len(self.weights) else (0,) * len(weights)
@@ -49,7 +49,7 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
 class _Pattern(msgspec.Struct, frozen=True):
     sources: tuple[int, ...]
     places: tuple[tuple[int, ...], ...]
-    """Of each source."""
+    """The positions that each source occupies in the repeating pattern."""
 
 
 @lru_cache(maxsize=8)

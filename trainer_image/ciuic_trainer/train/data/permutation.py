@@ -1,9 +1,8 @@
-"""A keyed permutation of [0, size): the order of samples, computed and never stored. Used by order.py.
+"""A keyed permutation of [0, size), which shuffles samples without storing their order.
 
-A balanced Feistel network permutes the smallest power of four that holds `size`; an index that lands outside is sent
-through again until it lands inside (cycle walking, fewer than four rounds on average). Any index is found in constant
-time and memory, on any rank, whatever the world size. Samples are read one after the other, so a run of them is computed at
-once: that takes numpy as long as ten by themselves.
+A balanced Feistel network permutes the smallest power of four that is at least `size`. An out-of-range result is permuted again
+until it is in range (cycle walking, fewer than four passes on average). A lookup takes constant time and memory and does not
+depend on the world size. Reads are sequential, so indices are computed in blocks; a block costs about ten single lookups.
 """
 
 from dataclasses import dataclass
@@ -35,12 +34,12 @@ class Permutation:
 
     @cached_property
     def _runs(self) -> dict[int, list[int]]:
-        """The last one that was asked for."""
+        """Cache the most recently used block of permuted indices."""
         return {}
 
     @cached_property
     def _keys(self) -> Numbers:
-        """Of each round."""
+        """Derive one key for each Feistel round."""
         return _mix(np.array([(self.key + number) & _MASK64 for number in range(_ROUNDS)], dtype=np.uint64))
 
     def _permuted(self, first: int, end: int) -> list[int]:

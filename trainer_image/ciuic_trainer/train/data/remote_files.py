@@ -1,4 +1,4 @@
-"""Files in S3, as a rank gets them: it names them, the agent of its pod brings them. Used by `shards` and `weight_files`."""
+"""Waits for the S3 files that the pod's agent downloads on behalf of a rank."""
 
 import time
 from pathlib import Path
@@ -12,17 +12,17 @@ _POLL_SECONDS = 0.05
 
 
 def folder_of(env: RankEnv, field: str, url: str) -> Path:
-    """Where they will be."""
+    """Return the directory into which the agent downloads S3 files. Raises ConfigurationError in a standalone run."""
     if env.data_dir is None:
         raise ConfigurationError(
-            f"{field}: {url} is brought by the agent of a pod, and by hand there is none; copy it to this machine and name"
-            " the folder"
+            f"{field}: {url} cannot be downloaded in a standalone run, which has no agent; copy it to a local directory and"
+            " use that path"
         )
     return env.data_dir
 
 
 def wait(folder: Path, name: str, field: str) -> Path:
-    """Until it is there. Raises ConfigurationError where that will not be before somebody acts."""
+    """Wait until the agent has downloaded a file and return its path. Raises ConfigurationError on a permanent failure."""
     path = folder / name
     while not path.exists():
         problem = data_requests.read_problem(folder, name)

@@ -1,7 +1,7 @@
-"""In which order samples are read: arithmetic, so that the only state is how many were consumed. Used by data.py, the loop.
+"""Computes the shuffled order of samples, so that the only state is the number of samples consumed.
 
-An epoch walks through the shards in an order keyed by seed and epoch. Some of them at a time make a window, whose samples
-are read in an order of their own: so no more than two windows need to be on the node's disk, wherever the data lies.
+Each epoch shuffles the shards by seed and epoch, groups them into windows and shuffles the samples within each window. At most
+two windows need to be on the node's disk at a time.
 """
 
 import itertools
@@ -14,26 +14,28 @@ from .mixture import Mixture
 from .permutation import Permutation
 
 WINDOW_SHARDS = 8
-"""Of all sources together, but at least two of each."""
+"""The number of shards in a shuffle window, shared among all sources. Each source gets at least two."""
 _STRIDE = 0x9E3779B97F4A7C15
-"""Keeps the keys of windows and epochs apart."""
+"""This stride prevents collisions between the shuffle keys of different windows and epochs."""
 
 
 @dataclass(frozen=True)
 class Window:
+    """Describes a group of shards whose samples are shuffled together."""
+
     first: int
-    """Its place in the epoch."""
+    """The position of the window's first sample within the epoch."""
     shards: tuple[int, ...]
     ends: tuple[int, ...]
-    """Samples up to the end of each shard."""
+    """The cumulative sample count at the end of each shard."""
     permutation: Permutation
 
 
 class Walk:
-    """Through the shards of a split, epoch after epoch."""
+    """Shuffles the samples of one data source, differently in each epoch."""
 
     def __init__(self, sizes: Sequence[int], seed: int, window_shards: int = WINDOW_SHARDS) -> None:
-        """`sizes`: samples of each shard."""
+        """Create a sampler for shards whose sample counts are `sizes`."""
         self._window_shards = window_shards
         self._sizes = sizes
         self._starts = (0, *itertools.accumulate(sizes))
@@ -49,7 +51,7 @@ class Walk:
         return self._starts[window.shards[shard]] + place - (window.ends[shard - 1] if shard else 0)
 
     def ahead(self, epoch: int, index: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """The shards of the window that this place is in, and of the one after it."""
+        """Return the shards of the shuffle window that contains `index`, and those of the next window."""
         number = self._number(epoch, index)
         windows = self.windows(epoch)
         after = windows[number + 1] if number + 1 < len(windows) else self.windows(epoch + 1)[0]
@@ -78,19 +80,19 @@ class Walk:
 
 @dataclass(frozen=True)
 class SampleOrder:
-    """Which sample stands at a place of an endless run through all sources."""
+    """Maps each position of the endless training stream to a sample of one of the data sources."""
 
     walks: tuple[Walk, ...]
-    """Of each source; their samples are numbered one source after the other."""
+    """There is one sampler per source. Sample indices run consecutively across the sources."""
     mixture: Mixture
     blacklist: frozenset[int] = frozenset()
-    """Samples that are not used; at their places stands the next one of the epoch that is."""
+    """These samples are never used. The next usable sample of the epoch replaces each of them."""
     reads_on: bool = True
-    """Beyond the window that it begins in."""
+    """Whether to prefetch the shards of the next shuffle window as well as the current one."""
 
     @cached_property
     def _starts(self) -> tuple[int, ...]:
-        """Samples of all sources before each one, and at last of all."""
+        """Return the first sample index of each source, followed by the total sample count."""
         return tuple(itertools.accumulate((walk.size for walk in self.walks), initial=0))
 
     @property
@@ -98,7 +100,7 @@ class SampleOrder:
         return self._starts[-1]
 
     def epoch(self, place: int) -> int:
-        """As many samples as there are make one, whichever they were."""
+        """Return the epoch of a position. An epoch is as long as all sources together, regardless of their weights."""
         return place // self.size
 
     def sample(self, place: int) -> int:
@@ -113,7 +115,7 @@ class SampleOrder:
         return sample
 
     def ahead(self, place: int) -> tuple[int, ...]:
-        """Shards that are read from this place on, the first ones first; numbered like the samples."""
+        """Return the shards to prefetch at a position, most urgent first. Shard indices run across all sources."""
         now: list[int] = []
         then: list[int] = []
         before = 0
@@ -127,6 +129,6 @@ class SampleOrder:
 
 
 def sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:
-    """`sizes`: samples of each shard of each source."""
+    """Build the shuffled sample order. `sizes[source][shard]` is the number of samples in a shard."""
     window_shards = max(2, WINDOW_SHARDS // len(sizes))
     return SampleOrder(tuple(Walk(one, seed, window_shards) for one in sizes), mixture)

@@ -1,4 +1,4 @@
-"""Where token shards come from: a folder of the pod, or S3 by way of the agent and the node's disk. Used by the loop."""
+"""Opens token datasets from a directory in the pod, or from S3 through the agent's disk cache."""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -20,30 +20,30 @@ FIELD = "training.data.path"
 
 
 def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenFiles, ...]:
-    """All of one tokenizer, and all of its tokens below `vocabulary_size`."""
+    """Open all data sources. Raises ConfigurationError unless they share a tokenizer that fits `vocabulary_size`."""
     sources = tuple(_open(source.path, number, env) for number, source in enumerate(data.all_sources()))
     first = sources[0]
     for files in sources:
         if files.manifest.vocabulary_size > vocabulary_size:
             raise ConfigurationError(
-                f"training.model.vocabSize is {vocabulary_size}, the tokens of {files.name} need"
+                f"training.model.vocabSize is {vocabulary_size}, but the tokens of {files.name} need"
                 f" {files.manifest.vocabulary_size}; raise it"
             )
         if files.manifest.tokenizer_crc32 != first.manifest.tokenizer_crc32:
             raise ConfigurationError(
-                f"training.data.sources: {files.name} was made with another tokenizer than {first.name}; make it anew"
+                f"training.data.sources: {files.name} uses a different tokenizer than {first.name}; recreate it"
                 " with `ciuic-tokenize --tokenizer`"
             )
         if files.manifest.end_token != first.manifest.end_token:
             raise ConfigurationError(
-                f"training.data.sources: documents of {files.name} end with another token than those of {first.name}; make it"
-                " anew with the same `--end-token`"
+                f"training.data.sources: {files.name} uses a different end-of-document token than {first.name}; recreate it"
+                " with the same `--end-token`"
             )
     return sources
 
 
 def digest(sources: Sequence[TokenFiles]) -> str:
-    """Equal for equal tokens: stored in checkpoints, compared when one is restored."""
+    """Return a fingerprint of all data sources, which checkpoints store to detect changed data on restore."""
     return " ".join(files.manifest.digest() for files in sources)
 
 
@@ -56,8 +56,10 @@ def _open(path: str, number: int, env: RankEnv) -> TokenFiles:
 
 
 class LocalFiles:
-    """Sizes are checked at the start, and each shard when it is first read: all at once would hold up every start for as
-    long as the disk needs to read everything."""
+    """Reads token shards from a local directory.
+
+    File sizes are checked at startup. Checksums are verified on first use, so that startup does not read the whole dataset.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.name = str(folder)
@@ -65,7 +67,7 @@ class LocalFiles:
         self._folder = folder
         self._expected: dict[Split, tuple[str, ...]] = {}
         self._tokens: dict[str, Tokens] = {}
-        """Of few shards at a time: each is an open file."""
+        """Only the shards in use stay mapped, because each mapping holds an open file."""
         self._sound: set[str] = set()
         for shard in self.manifest.shards:
             _require_size(folder / shard.file, shard)
@@ -85,12 +87,12 @@ class LocalFiles:
 
 
 class BroughtFiles:
-    """The agent checks them."""
+    """Reads token shards that the agent downloads from S3 and verifies."""
 
     def __init__(self, url: str, number: int, folder: Path, asker: str) -> None:
         self.name = url
         self._number = number
-        """Of the source: files of others have the same names."""
+        """The source index prefixes local file names, because different sources use the same names."""
         self._folder = folder
         self._asker = asker
         self._expected: dict[Split, tuple[str, ...]] = {}
@@ -100,7 +102,7 @@ class BroughtFiles:
 
     def tokens(self, shard: Shard) -> Tokens:
         while shard.file not in self._tokens:
-            with suppress(FileNotFoundError):  # it was there for an earlier question, and is brought again
+            with suppress(FileNotFoundError):  # The agent evicted the file and is downloading it again.
                 self._tokens[shard.file] = _mapped(self._brought(shard.file))
         return self._tokens[shard.file]
 
@@ -143,7 +145,7 @@ def _require_size(path: Path, shard: Shard) -> None:
 
 
 def _mapped(path: Path) -> Tokens:
-    """As a plain array: slices of a memmap take ten times as long to make."""
+    """Memory-map a shard as a plain ndarray, which is ten times faster to slice than np.memmap."""
     return np.asarray(np.memmap(path, dtype=DTYPE, mode="r"))
 
 
@@ -159,6 +161,5 @@ def _checked(path: Path, shard: Shard) -> Tokens:
 
 def _altered(path: Path, how: str) -> ConfigurationError:
     return ConfigurationError(
-        f"training.data.path: {path} is not what its manifest describes ({how}); make the folder again with the tokenize"
-        " command"
+        f"training.data.path: {path} does not match its manifest ({how}); recreate the dataset with `ciuic-tokenize`"
     )

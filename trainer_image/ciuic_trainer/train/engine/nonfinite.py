@@ -1,7 +1,7 @@
-"""Where the first value that is not finite is: in the weights, in the gradients, or in a module's output. Used by watch.py.
+"""Locates the first NaN or Inf in the weights, gradients or module outputs.
 
-All ranks call these together and get the same answer. They cost a pass over what they look at, so they are asked only when
-a step has gone wrong.
+All ranks must call these functions together, and all get the same result. Each needs a full pass over the tensors, so they run
+only after a bad step.
 """
 
 from collections.abc import Iterator
@@ -25,14 +25,14 @@ def first_bad_weight(module: Any, device: torch.device) -> str | None:
 
 @torch.no_grad()
 def first_bad_gradient(engine: Engine, device: torch.device) -> str | None:
-    """Between backward pass and update."""
+    """Return the name of the first parameter with a non-finite gradient. Call this between backward pass and update."""
     gradients = {name: engine.local_gradient(parameter) for name, parameter in engine.module.named_parameters()}
     return _first(list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device)
 
 
 @torch.no_grad()
 def first_bad_output(engine: Engine, tokens: torch.Tensor, device: torch.device) -> str | None:
-    """The module that is the first to make something not finite of `tokens`, the smallest one that does so."""
+    """Return the name of the first, innermost module with a non-finite output. `tokens` has shape (samples, length + 1)."""
     names: list[str] = []
     flags: list[bool] = []
     engine.eval()
@@ -62,7 +62,7 @@ def _outputs_seen(module: Any, names: list[str], flags: list[bool]) -> Iterator[
 
 
 def _first(names: list[str], flags: list[bool], device: torch.device) -> str | None:
-    """The first that is flagged on any rank. The names are the same on all of them."""
+    """Return the first name that is flagged on any rank. All ranks must pass the same names."""
     first = torch.tensor(flags.index(True) if True in flags else _NONE, dtype=torch.int32, device=device)
     torch.distributed.all_reduce(first, op=torch.distributed.ReduceOp.MIN)
     return None if int(first) == _NONE else names[int(first)]

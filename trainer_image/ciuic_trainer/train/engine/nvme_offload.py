@@ -1,7 +1,7 @@
-"""Offload to a local disk: optimizer and weights lie in files that are mapped into memory. Used by engine.py.
+"""Offloads optimizer state and weights to memory-mapped files on a local disk.
 
-To DeepSpeed they are offloaded to the memory of the host. Of the files the kernel keeps there what has room, and it writes and
-reads the rest: checkpoints, digests and restore see ordinary tensors, and no operator has to be compiled.
+DeepSpeed treats this as CPU offload, and the kernel pages the data in and out. Checkpoint code sees ordinary tensors, and no
+DeepSpeed extension has to be compiled.
 """
 
 import mmap
@@ -15,15 +15,15 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 
 
 def zeros_like(tensor: torch.Tensor, folder: str) -> torch.Tensor:
-    """In a file without a name: it is gone with the process, however that ends."""
+    """Return zeros in the shape of `tensor`, backed by an unnamed file that disappears when the process exits."""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
-            os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # else a disk that fills up would kill the rank later
+            os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # Otherwise a full disk causes SIGBUS later.
             mapped = mmap.mmap(file.fileno(), tensor.nbytes)
     except OSError as error:
         raise ConfigurationError(
-            f"{ZERO}: nvme_path {folder} can not take {tensor.nbytes / 2**30:.2f} GiB: {error.strerror}; mount a local disk"
-            " with room there, by spec.cache or podTemplate"
+            f"{ZERO}: nvme_path {folder} cannot store {tensor.nbytes / 2**30:.2f} GiB: {error.strerror}; mount a local disk"
+            " with enough free space there, using spec.cache or podTemplate"
         ) from error
     return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)
 

@@ -1,8 +1,8 @@
-"""How long this rank works itself in a micro-step, without the time it waits for others. Used by `step` and `device_speed`.
+"""Measures a rank's compute time per micro-step, excluding the time it waits for other ranks.
 
-All ranks of a step take equally long: who is slow holds up all. ZeRO-3 gathers the parameters of a module from all ranks
-just before it runs, so what a forward pass takes within modules that have parameters is this rank's own; but for experts whose
-tokens come from other ranks. Together with the time to fetch its samples that tells the slow one from those that wait for it.
+Step time is the same on all ranks, because they wait for the slowest. ZeRO-3 gathers a module's parameters before it runs, so the
+forward time inside modules with parameters is local work. Expert-parallel modules communicate and are excluded. Together with the
+data loading time, this measurement distinguishes a straggler from the ranks that wait for it.
 """
 
 import statistics
@@ -17,13 +17,13 @@ from ciuic_trainer.train.engine.adapter import Engine
 from ciuic_trainer.train.model.zero_partition import RUNS
 
 STEPS = 16
-"""A step that something disturbed says nothing: the median of so many does."""
+"""The reported compute time is the median over this many steps, which filters out outliers."""
 LEAST_STEPS = 5
 
 
 class OwnWork:
     def __init__(self, engine: Engine, device: Device) -> None:
-        """After DeepSpeed has put its hooks on the modules: these run between them and the module."""
+        """Register timing hooks. DeepSpeed's hooks must be installed first, so that parameter gathering is not timed."""
         self._device = device
         self._measures = False
         self._began: list[Any] = []
@@ -36,7 +36,7 @@ class OwnWork:
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """The forward pass of a micro-step."""
+        """Time the forward pass that runs inside this context."""
         self._began.clear()
         self._spans.clear()
         self._measures = True
@@ -46,11 +46,11 @@ class OwnWork:
             self._measures = False
 
     def seconds(self) -> float:
-        """Of the last forward pass, once its results are on the host."""
+        """Return the compute seconds of the last timed forward pass. The device must be synchronized first."""
         return sum(self._between(began, ended) for began, ended in self._spans)
 
     def step(self, fetching_seconds: float) -> float | None:
-        """Once the results of the step are on the host: the seconds of a usual micro-step, None while too few were made."""
+        """Record a step after device synchronization. Return the median seconds per micro-step, or None if it is too early."""
         self._steps.append(fetching_seconds + self.seconds())
         return statistics.median(self._steps) if len(self._steps) >= LEAST_STEPS else None
 
@@ -61,11 +61,11 @@ class OwnWork:
     def _end(self, _module: Any, _inputs: Any, _output: Any) -> None:
         if self._measures and self._began:
             began = self._began.pop()
-            if not self._began:  # else it is part of one that still runs
+            if not self._began:  # Nested modules are already covered by their parent's span.
                 self._spans.append((began, self._now()))
 
     def _now(self) -> Any:
-        """An accelerator works behind the host's back: there it is a mark in its own queue."""
+        """Return a timestamp on a CPU, or a recorded timing event on an accelerator, which runs asynchronously."""
         if self._device.is_cpu:
             return time.perf_counter()
         mark = self._device.module.Event(enable_timing=True)

@@ -1,4 +1,4 @@
-"""Mean loss on the held-out parts of all sources alike, over the same samples each time. Called by the loop."""
+"""Computes the mean loss on a fixed set of held-out samples, with equal weight for every data source."""
 
 import math
 from dataclasses import replace
@@ -16,7 +16,7 @@ from ciuic_trainer.train.model.build import token_losses
 
 
 def is_better(loss: float, best: float | None) -> bool:
-    """One that is not finite never is: nothing would be better than it afterwards."""
+    """Return whether a loss improves on the best so far. A non-finite loss never does."""
     return math.isfinite(loss) and (best is None or loss < best)
 
 
@@ -30,11 +30,11 @@ class Evaluation:
         self._micro_batch = micro_batch
         self._batches = batches
         self.samples = batches * micro_batch * env.world_size
-        """The first ones of its order: as many are the same."""
+        """The number of evaluation samples. The order is fixed, so an equal count means the same samples."""
 
     @torch.no_grad()
     def loss(self, engine: Engine, batches: int | None = None) -> float:
-        """Nats per token, equal on all ranks, of all its batches or the first few. Changes nothing of the training state."""
+        """Return the held-out loss in nats per token, optionally on the first `batches` only. All ranks must call this."""
         engine.eval()
         sums = torch.zeros(2, device=self._device.torch)
         for number in range(batches or self._batches):

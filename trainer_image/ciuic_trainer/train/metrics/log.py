@@ -1,13 +1,13 @@
-"""What a rank says: rank 0 one line per step to stdout, every rank JSON lines for programs. Used by loop, checkpoint.
+"""Writes the training log: readable lines from rank 0, and JSON lines from every rank.
 
-Under an agent rank 0 writes its JSON lines to stdout too. With CIUIC_JSON_LOG_DIR
-every rank writes its own to a file in that folder, `rank-00000.jsonl`, which goes on in `rank-00000.00001.jsonl` where it is large.
-So it does with JsonLines among training.trackers, in a folder that the agent brings to S3; trackers.py writes the others.
-Each line has `kind`, `time` (Unix seconds), `attempt` and `rank`; the kinds are start, remark, restore, step, experts, annealed,
-accumulation, guard, guard-rate, eval, checkpoint, checkpoint-skipped, profile and end. A step has exactly one line of its kind per
-attempt.
-Losses are fp32, written with 9 digits, which is all of them: equal text means equal bits. What is not finite is a string, "nan" or
-"inf".
+Under an agent, rank 0 also writes its JSON lines to stdout. If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as
+`rank-00000.jsonl`, which rotates to `rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to
+a directory that the agent uploads to S3.
+
+Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
+lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile and end. Each step has exactly one `step`
+record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are written as the
+strings "nan" and "inf".
 """
 
 import json
@@ -41,7 +41,7 @@ class Log:
         ]
         self._trackers = open_trackers(wanted, env.log_dir, env.job, env.attempt) if env.rank == 0 else []
         self._said: set[str] = set()
-        """What was said of files that can not be written to. A full disk may have room again."""
+        """The write errors that were already logged. Writes continue, because a full disk may get free space again."""
 
     def record(self, kind: str, **fields: Any) -> None:
         if kind in KINDS:
@@ -49,10 +49,12 @@ class Log:
                 try:
                     tracker.add(fields["step"], numbers(kind, fields))
                 except OSError as error:
-                    self._say_once(f"{type(tracker).__name__} lacks steps, training goes on: {error}")
-                except Exception as error:  # noqa: BLE001 - whatever a library of others raises
+                    self._say_once(f"cannot write {type(tracker).__name__} metrics, training continues: {error}")
+                except Exception as error:  # noqa: BLE001 - third-party trackers can raise anything
                     self._trackers.remove(tracker)
-                    self.say(f"no more files for {type(tracker).__name__}, training goes on: {error!r}")
+                    self.say(
+                        f"disabled the {type(tracker).__name__} tracker after an error, training continues: {error!r}"
+                    )
         if self._out is None and not self._files:
             return
         entry = {"kind": kind, "time": round(time.time(), 3), **self._identity, **fields}
@@ -64,7 +66,7 @@ class Log:
             try:
                 file.write(line.encode())
             except OSError as error:
-                self._say_once(f"{file.path} lacks lines, training goes on: {error}")
+                self._say_once(f"cannot write to {file.path}, training continues: {error}")
 
     def _say_once(self, text: str) -> None:
         if text not in self._said:
@@ -78,10 +80,10 @@ class Log:
 
 
 def exact(loss: float) -> str:
-    """All digits of an fp32 number."""
+    """Format an fp32 value with enough digits to recover it exactly."""
     return f"{loss:.9g}"
 
 
 def _finite(value: Any) -> Any:
-    """JSON has no NaN."""
+    """Convert NaN and infinity to strings, because JSON cannot represent them."""
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

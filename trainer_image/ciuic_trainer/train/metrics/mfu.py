@@ -1,6 +1,6 @@
-"""What a step took of the machine: memory, and how much of what the devices can compute went into the model. Used by the loop.
+"""Measures the memory usage and model FLOPs utilization (MFU) of each step.
 
-The latter (MFU, model FLOPs utilization) is told where both are known: the operations of the model, and the device's peak.
+MFU is reported only if both the model's FLOPs per token and the device's peak FLOP/s are known.
 """
 
 import os
@@ -22,14 +22,14 @@ PEAK_FLOPS = {
     "NVIDIA H800": 989e12,
     "NVIDIA H20": 148e12,
 }
-"""A second, in bf16 and fp16 without sparsity, as the vendor states it. By the name that the device gives itself."""
+"""The peak dense bf16 and fp16 FLOP/s from the vendor's data sheets, by device name."""
 
 
 class Usage:
     def __init__(self, training: Training, dtype: torch.dtype, device: Device, world_size: int) -> None:
         self._device = device
         self.peak_flops = None
-        """Of a device; None where it is not known."""
+        """The peak FLOP/s of one device, or None if unknown."""
         if device.torch.type == "cuda" and dtype != torch.float32:
             self.peak_flops = PEAK_FLOPS.get(device.module.get_device_name(device.torch))
         self._tokens_per_second = tokens_per_second_at_peak(training, self.peak_flops, world_size)
@@ -41,7 +41,7 @@ class Usage:
         return found
 
     def _memory_bytes(self) -> int:
-        """The most that tensors took of an accelerator since the last call; on a CPU what the process has now."""
+        """Return the peak bytes allocated on the accelerator since the last call, or the current resident set size on a CPU."""
         if self._device.is_cpu:
             return int(MEMORY_OF_THIS_PROCESS.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
         most = int(self._device.module.max_memory_allocated())
@@ -50,7 +50,7 @@ class Usage:
 
 
 def tokens_per_second_at_peak(training: Training, peak_flops: float | None, world_size: int) -> float | None:
-    """Of the job. None for a model of which only the size is known."""
+    """Return the job's tokens per second at 100% MFU, or None if the FLOPs of the device or the model are unknown."""
     if peak_flops is None or training.model.config is not None:
         return None
     return world_size * peak_flops / training.model.architecture().flops_per_token(training.get_sequence_length())

@@ -1,7 +1,6 @@
-"""`training.profile`: where time and memory of some steps went, as a table in the log and a trace for a browser.
+"""Profiles the steps selected by `training.profile`, producing a table in the log and a Chrome trace.
 
-Used by the loop. Rank 0 alone is recorded. The agent uploads the trace beside the checkpoints; by hand it stays in the folder
-where the rank was started.
+Only rank 0 is profiled. The agent uploads the trace next to the checkpoints. A standalone run writes it to the working directory.
 """
 
 from pathlib import Path
@@ -24,9 +23,9 @@ class Row(NamedTuple):
     name: str
     calls: int
     milliseconds: float
-    """In the operation itself, not in those that it calls; of the accelerator where there is one."""
+    """The operation's self time, excluding nested operations. It is device time if there is an accelerator."""
     mebibytes: float
-    """Allocated and not freed by the operation itself."""
+    """The net memory that the operation allocated, excluding nested operations."""
 
 
 class Profiler:
@@ -53,7 +52,7 @@ class Profiler:
             self._running.start()
 
     def after(self, step: int, *, final: bool) -> None:
-        """`final`: no step follows, whatever was planned."""
+        """Write the profile after the last profiled step, or earlier if `final` indicates that training is ending."""
         if self._running is None or self._steps is None:
             return
         if not final and step < self._steps.from_step + self._steps.steps - 1:
@@ -63,13 +62,13 @@ class Profiler:
             self._write(recorded, self._steps.from_step, step)
 
     def _write(self, recorded: Any, first: int, last: int) -> None:
-        """Takes minutes where the model is large, and all other ranks wait."""
+        """Export the profiler trace and log a summary. For a large model, this blocks all ranks for minutes."""
         recorded.stop()
         by_hand = not self._env.job
         folder = Path.cwd() if by_hand else self._env.progress_file.parent
         file = folder / f"profile-steps-{first}-{last}.a{self._env.attempt}.json.gz"
         recorded.export_chrome_trace(str(file))
-        where = str(file) if by_hand else "the agent uploads it beside the checkpoints, and says where"
+        where = str(file) if by_hand else "the agent uploads the trace next to the checkpoints and logs its URI"
         self._log.say(f"profile of steps {first} to {last}, for chrome://tracing: {where}")
         rows = summary(recorded.key_averages(), accelerated=not self._device.is_cpu)
         self._log.say(table(rows))
@@ -78,7 +77,7 @@ class Profiler:
 
 
 def summary(averages: Any, *, accelerated: bool) -> list[Row]:
-    """The operations that took most time."""
+    """Return the profiled operations with the highest self time, slowest first."""
     rows = []
     for event in averages:
         microseconds = event.self_device_time_total if accelerated else event.self_cpu_time_total
@@ -88,6 +87,6 @@ def summary(averages: Any, *, accelerated: bool) -> list[Row]:
 
 
 def table(rows: list[Row]) -> str:
-    lines = [f"{'ms':>12} {'calls':>8} {'MiB kept':>10}  operation"]
+    lines = [f"{'ms':>12} {'calls':>8} {'net MiB':>10}  operation"]
     lines += [f"{row.milliseconds:12,.1f} {row.calls:8,} {row.mebibytes:10,.1f}  {row.name[:80]}" for row in rows]
     return "\n".join(lines)

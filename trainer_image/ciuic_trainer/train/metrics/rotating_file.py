@@ -1,5 +1,4 @@
-"""A file that grows for months, in parts: the agent brings each again whole while it changes, and never one that is complete.
-Used by log.py and event_files.py."""
+"""Rotates a log file by size, so that the agent only has to upload the newest part again when the log grows."""
 
 import errno
 import os
@@ -8,12 +7,12 @@ from contextlib import suppress
 from pathlib import Path
 
 PART_BYTES = 4_000_000
-"""About 10,000 steps."""
+"""A log file rotates at this size, which is about 10,000 steps."""
 
 
 class Parts:
     def __init__(self, folder: Path, name: Callable[[int], str], begin: bytes = b"") -> None:
-        """`name` of each part, from 0 on; `begin` stands at the start of each."""
+        """Open a rotating log file. `name` maps a part index, from 0, to a file name. Each part starts with `header`."""
         folder.mkdir(parents=True, exist_ok=True)
         self._folder, self._name, self._begin = folder, name, begin
         self._number = 0
@@ -24,7 +23,7 @@ class Parts:
         return self._folder / self._name(self._number)
 
     def write(self, record: bytes) -> None:
-        """All of it or nothing. Raises OSError, for example where the disk is full; the next one may get there."""
+        """Append a record completely or not at all. Raises OSError, for example on a full disk; later writes may succeed."""
         if self._size > PART_BYTES:
             self._file.close()
             self._number += 1

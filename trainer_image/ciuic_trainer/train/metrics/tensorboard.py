@@ -1,7 +1,7 @@
-"""Writes curves as TensorBoard reads them, without any library. Used by trackers.py.
+"""Writes scalar metrics to TensorBoard event files without depending on TensorBoard.
 
-A file is a row of records, each with its length and two checksums. A record is one event as a protobuf message: a time, a step
-and the numbers of that step by name. So little of both formats is needed that it stands here.
+An event file is a sequence of TFRecords, each with a length and two checksums. Each record is a protobuf Event with a timestamp,
+a step and named scalars. This module implements only that subset of both formats.
 """
 
 import struct
@@ -12,11 +12,11 @@ from pathlib import Path
 from .rotating_file import Parts
 
 VERSION = "brain.Event:2"
-"""Said by the first event of a file."""
+"""The first event of each TensorBoard file declares this format version."""
 _POLYNOMIAL = 0x82F63B78
-"""CRC-32C, lowest bit first."""
+"""The CRC-32C polynomial in bit-reversed form."""
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-"""How a field of a message is written."""
+"""These are the protobuf wire types."""
 
 
 class EventFile:
@@ -54,7 +54,7 @@ _TABLE = tuple(map(_remainder, range(256)))
 
 
 def _checksum(data: bytes) -> bytes:
-    """Turned and shifted, so that a checksum of data that holds checksums is worth something."""
+    """Return the masked CRC-32C that the TFRecord format requires."""
     crc = crc32c(data)
     return struct.pack("<I", ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF)
 
@@ -68,7 +68,7 @@ def _bytes(field: int, data: bytes) -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    """Seven bits at a time, the lowest first; the eighth says that more follow."""
+    """Encode a non-negative integer as a protobuf varint."""
     found = bytearray()
     while number > 0x7F:
         found.append(number & 0x7F | 0x80)

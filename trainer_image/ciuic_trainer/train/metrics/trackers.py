@@ -1,7 +1,6 @@
-"""The numbers of steps and evaluations in the files of TensorBoard, Weights & Biases or MLflow. Used by log.py on rank 0.
+"""Writes training metrics to TensorBoard, Weights & Biases or MLflow files on rank 0.
 
-None of them speaks with a server: the agent brings the files to S3. wandb and mlflow are imported when their files are asked
-for; those of TensorBoard need no library.
+All trackers work offline, and the agent uploads their files to S3. wandb and mlflow are imported only when they are enabled.
 """
 
 import importlib
@@ -16,7 +15,7 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from .tensorboard import EventFile
 
 KINDS = {"step": "train", "eval": "eval", "checkpoint": "checkpoint"}
-"""Records that are shown as curves, and the group that their numbers are shown in."""
+"""Maps the log record kinds that are sent to trackers to their metric name prefixes."""
 
 
 class Tracker(Protocol):
@@ -28,7 +27,7 @@ def open_trackers(wanted: tuple[TrackerKind, ...], folder: Path, job: str, attem
 
 
 def numbers(kind: str, fields: Mapping[str, Any]) -> dict[str, float]:
-    """`train/loss` and the like."""
+    """Return the finite numeric fields of a log record as tracker metrics, with names such as `train/loss`."""
     return {
         f"{KINDS[kind]}/{name}": float(value)
         for name, value in fields.items()
@@ -37,7 +36,7 @@ def numbers(kind: str, fields: Mapping[str, Any]) -> dict[str, float]:
 
 
 class WeightsAndBiases:
-    """`wandb sync FOLDER` sends them later."""
+    """Writes an offline Weights & Biases run, which `wandb sync DIRECTORY` can upload later."""
 
     def __init__(self, folder: Path, job: str, attempt: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -50,7 +49,7 @@ class WeightsAndBiases:
 
 
 class Mlflow:
-    """`mlflow ui --backend-store-uri sqlite:///FOLDER/mlflow.db` shows them."""
+    """Writes metrics to a local MLflow database. View it with `mlflow ui --backend-store-uri sqlite:///DIRECTORY/mlflow.db`."""
 
     def __init__(self, folder: Path, job: str, attempt: int) -> None:
         self._library = _library("mlflow")
@@ -75,6 +74,6 @@ def _library(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ConfigurationError(
-            f"training.trackers needs the Python package {name}, which this image does not have ({error}); build one"
-            f" FROM it with `pip install {name}`, or leave those files out"
+            f"training.trackers needs the Python package {name}, which this image does not have ({error}); extend the"
+            f" image with `pip install {name}`, or remove the tracker"
         ) from error

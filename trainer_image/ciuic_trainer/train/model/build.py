@@ -1,4 +1,4 @@
-"""The causal language model of `spec.training.model`, built by transformers. Used by engine.py and the export.
+"""Builds the causal language model of `spec.training.model` with transformers.
 
 It is built inside zero.Init, so every parameter is partitioned as soon as it exists.
 """
@@ -25,15 +25,16 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from .config_overrides import apply_overrides
 
 EXPERT_PATHS = ("grouped_mm", "eager")
-"""Fastest first, on a CPU as well as on a GPU; not every device, type and size has the first. transformers' batched_mm copies the
-weights of an expert for each token that it gets: hundreds of GB in training."""
+"""The MoE expert implementations to try, fastest first. grouped_mm does not support every device, dtype and size.
+
+batched_mm is omitted because it copies an expert's weights for every token, which needs hundreds of GB in training.
+"""
 
 
 def transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
-    """`pretrained`: folder or file with the config.json of the weights that the model begins with.
+    """Build the transformers configuration. `pretrained` is the config.json of the initial weights, or its directory.
 
-    Raises ConfigurationError when transformers does not take what `training.model.config` says, or `pretrained` is of another
-    model.
+    Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different model.
     """
     if pretrained is not None:
         return _long_enough(_pretrained_config(model, pretrained), sequence_length)
@@ -42,20 +43,20 @@ def transformers_config(model: Model, sequence_length: int, pretrained: Path | N
     given = {"max_position_embeddings": sequence_length} | model.config.model_dump()
     if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
         raise ConfigurationError(
-            f"training.model.config.model_type is {model.config.model_type!r}, of which transformers has no causal language"
-            " model; write it as in the model's config.json"
+            f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal language"
+            " model; use the value from the model's config.json"
         )
     try:
         config = AutoConfig.for_model(**_with_fractions(given))
-    except Exception as error:  # each architecture checks its fields in its own way
-        raise ConfigurationError(f"training.model.config is refused by transformers: {error}") from error
-    config.pad_token_id = None  # nothing is padded, and a row of the embedding for it can not be set apart under ZeRO-3
+    except Exception as error:  # Each architecture raises its own error types.
+        raise ConfigurationError(f"training.model.config is rejected by transformers: {error}") from error
+    config.pad_token_id = None  # Samples are never padded, and ZeRO-3 cannot index a padding row of the embedding.
     config.use_cache = False
     return _long_enough(config, sequence_length)
 
 
 def _with_fractions(given: dict[str, Any]) -> dict[str, Any]:
-    """The API server writes 1.0 as 1, and some of transformers' fields take no whole number."""
+    """Convert integers back to floats for float-only transformers fields, because the API server writes 1.0 as 1."""
 
     def only_fractions(field: dataclasses.Field[Any]) -> bool:
         kinds = typing.get_args(field.type) or (field.type,)
@@ -66,18 +67,18 @@ def _with_fractions(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _long_enough(config: Any, sequence_length: int) -> Any:
-    """Positions out of a table end somewhere; rotary ones go on."""
+    """Return `config`, or raise ConfigurationError if its position embedding table is shorter than the sequence length."""
     positions = getattr(config, "max_position_embeddings", None)
     rotary = getattr(config, "rope_parameters", None) is not None
     if not rotary and positions is not None and positions < sequence_length and _has_position_table(config):
         raise ConfigurationError(
-            f"training.sequenceLength is {sequence_length} and the model has {positions} positions; lower it to that"
+            f"training.sequenceLength is {sequence_length} and the model has {positions} positions; lower it to {positions} or less"
         )
     return config
 
 
 def _has_position_table(config: Any) -> bool:
-    """Models that know no positions have a number of them in config.json all the same."""
+    """Return whether the model has a position embedding table. Models without one may still set max_position_embeddings."""
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(config)
     names = (name for tensors in (model.named_parameters(), model.named_buffers()) for name, _ in tensors)
@@ -142,7 +143,7 @@ def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
 
 
 def build_model(config: Any) -> Any:
-    """Without values: see initialise.py. Layers are recomputed in the backward pass, one at a time.
+    """Build the model with uninitialized weights and per-layer activation checkpointing.
 
     Without recomputation, autograd would keep views of the gathered expert weights alive from forward to backward.
     """
@@ -152,25 +153,25 @@ def build_model(config: Any) -> Any:
 
 
 def layer_classes(model: Any) -> list[type]:
-    """Of what is recomputed, and so gathered, as one."""
+    """Return the layer classes that activation checkpointing recomputes as a unit."""
     return sorted(
         {type(module) for module in model.modules() if isinstance(module, GradientCheckpointingLayer)}, key=str
     )
 
 
 def reset_buffers(model: Any, device: torch.device) -> None:
-    """Buffers in fp32: zero.Init builds even rotary frequencies in the type of the weights, rounded."""
+    """Recreate the model's buffers in fp32, because zero.Init rounds even rotary frequencies to the weights' dtype."""
     for name, module in list(model.named_modules()):
         if type(module).__name__.endswith("RotaryEmbedding"):
             model.set_submodule(name, type(module)(model.config).to(device))
-        if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma's
+        if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma models have this.
             module.embed_scale = torch.nn.Buffer(torch.tensor(scale, device=device), persistent=False)
     for router in routers(model).values():
         router.e_score_correction_bias = torch.nn.Buffer(torch.zeros(router.num_experts, device=device))
 
 
 def routers(model: Any) -> dict[str, Any]:
-    """Those with a bias that balances the experts."""
+    """Return the MoE routers that have a load-balancing bias, by module name."""
     return {name: module for name, module in model.named_modules() if isinstance(module, DeepseekV3TopkRouter)}
 
 
@@ -179,9 +180,9 @@ def model_class(config: Any) -> Any:
 
 
 def choose_expert_path(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
-    """The first of EXPERT_PATHS that computes forward and backward here, tried with two experts of the real size.
+    """Return the fastest MoE expert implementation that passes a forward and backward test with two full-size experts.
 
-    None for a model that has no experts, or computes them in its own way only.
+    Returns None if the model has no experts or no selectable implementation.
     """
     if not model_class(config)._can_set_experts_implementation():
         return None
@@ -201,10 +202,10 @@ def choose_expert_path(config: Any, device: torch.device, dtype: torch.dtype) ->
             failures.append(f"{path}: {error}")
             continue
         return path
-    raise RuntimeError(f"no way to compute experts works on {device}: {'; '.join(failures)}")
+    raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
 
 
 def token_losses(model: Any, tokens: torch.Tensor) -> torch.Tensor:
-    """Sum of the cross-entropy (nats, fp32) of every next token. `tokens` is (samples, length + 1)."""
+    """Return the summed next-token cross-entropy in nats, as an fp32 scalar. `tokens` has shape (samples, length + 1)."""
     logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
     return cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")

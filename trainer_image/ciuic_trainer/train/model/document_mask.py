@@ -1,7 +1,7 @@
-"""Where the documents of a sample begin: positions start anew there, and no token sees another document. Used by the loop.
+"""Prevents attention across the documents packed into a sample by restarting the position IDs at each document.
 
-transformers makes the attention masks of most models of positions: where one does not follow the one before it, another text
-begins. Some models ignore that, or carry a state from token to token: `require_separate` finds them out.
+For most models, transformers derives the attention mask from such position IDs. Some models ignore them or carry recurrent state
+across documents; `require_isolation` detects those.
 """
 
 from typing import Any
@@ -16,14 +16,16 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import Engine
 
 PROBE_TOKENS = 4
-"""Of each document."""
+"""The number of tokens per document in the test for cross-document attention."""
 MOST_SEEN = 0.01
-"""Of what is seen of a text that goes on. On a CPU it was exactly 0 for each kind of model that keeps documents apart, and 0.06
-or more for the others: what is between is for devices that round otherwise."""
+"""The allowed influence of one document on the next, relative to the influence without a document boundary.
+
+On a CPU it measured exactly 0 for models that isolate documents, and at least 0.06 for the others. The margin allows for rounding.
+"""
 
 
 def positions(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
-    """Of each token in its document, which the end token closes. `tokens` is (samples, length)."""
+    """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
     places = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
     begins = torch.zeros_like(places)
     begins[:, 1:] = torch.where(tokens[:, :-1] == end_token, places[:, 1:], 0)
@@ -31,7 +33,7 @@ def positions(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
 
 
 def separate(model: torch.nn.Module, end_token: int) -> None:
-    """The model finds the positions itself, whoever calls it."""
+    """Register a hook that passes per-document position IDs to every forward pass of the model."""
 
     def add_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
         return arguments, {"position_ids": positions(options["input_ids"], end_token), **options}
@@ -41,10 +43,10 @@ def separate(model: torch.nn.Module, end_token: int) -> None:
 
 @torch.no_grad()
 def require_separate(engine: Engine, model: Model, end_token: int) -> None:
-    """Raises ConfigurationError on all ranks alike where what a model says of a document depends on the one before it.
+    """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
 
-    Asked of the model itself, with two beginnings before one document, and again without the end token between them. Not asked
-    of DeepSeek's models: a test does, and a restart need not wait for it.
+    The check runs one document after two different prefixes, with and without an end token between them. DeepSeek models skip it
+    to restart faster, because the test suite covers them.
     """
     config = engine.model_config
     if type(config) in (DeepseekV2Config, DeepseekV3Config):
@@ -55,7 +57,7 @@ def require_separate(engine: Engine, model: Model, end_token: int) -> None:
     )
     rows = torch.stack([torch.cat((beginning, document)) for beginning in (first, second, first, second)])
     rows[:, PROBE_TOKENS - 1] = torch.tensor([0, 0, 1, 1])
-    tokens = (rows + end_token) % vocabulary  # 0 becomes the end token, and nothing else does
+    tokens = (rows + end_token) % vocabulary  # Only 0 maps to the end token.
     engine.eval()
     logits = engine(input_ids=tokens.to(engine.device), use_cache=False).logits[:, PROBE_TOKENS:].float()
     engine.train()
@@ -66,6 +68,6 @@ def require_separate(engine: Engine, model: Model, end_token: int) -> None:
         return
     field = "config.model_type is" if model.pretrained is None else "pretrained has the model_type"
     raise ConfigurationError(
-        f"training.model.{field} {config.model_type!r}, a model whose documents would see each other when they are in one"
-        " sample; choose one that keeps them apart by their positions, as llama, qwen3 and deepseek_v3 do"
+        f"training.model.{field} {config.model_type!r}, a model that cannot isolate the documents packed into one"
+        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3"
     )

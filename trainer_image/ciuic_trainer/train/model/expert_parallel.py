@@ -1,9 +1,9 @@
-"""Expert parallelism: tokens travel to the ranks that hold their experts, so no rank gathers all experts of a layer.
+"""Implements expert parallelism: tokens are sent to the ranks that hold their experts, so no rank gathers all experts of a layer.
 
-Called by engine.py between building the model and giving it values. Of DeepSpeed only the partition groups of its AutoEP are
-used; router and experts stay those of transformers (docs/decisions/0023-expert-parallelism.md). The experts are cut into
-`size` equal runs. Ranks that hold the same run are neighbours and partition it as ZeRO-3 does. So rank r of n has the r-th of n
-equal parts of each expert weight, as it has without expert parallelism: checkpoints, digests and initial values are the same.
+Only the partition groups of DeepSpeed's AutoEP are used. The router and experts come from transformers (see
+docs/decisions/0023-expert-parallelism.md). The experts are split into `size` equal slices, and adjacent ranks shard each slice
+with ZeRO-3. Rank r of n therefore holds the r-th of n equal parts of each expert weight, exactly as without expert parallelism,
+so checkpoints, digests and initial values are the same.
 """
 
 import gc
@@ -22,7 +22,7 @@ from .zero_partition import RUNS
 
 
 def distribute_experts(model: Any, size: int) -> None:
-    """`size`: ranks that have all experts of a layer together. The model is partitioned; its values are lost."""
+    """Distribute each layer's experts over `size` ranks. This discards their weights, so call it before initialization."""
     ranks = torch.distributed.get_world_size()
     if ranks % size:
         raise ConfigurationError(
@@ -40,8 +40,8 @@ def distribute_experts(model: Any, size: int) -> None:
             elements = gathered_shape(whole).numel()
             if elements % ranks:
                 raise ConfigurationError(
-                    f"training.expertParallel: {weight} has {elements} elements, which {ranks} ranks can not share"
-                    " equally; take a power of two"
+                    f"training.expertParallel: {weight} has {elements} elements, which {ranks} ranks cannot share"
+                    " equally; use a number of ranks that is a power of two"
                 )
             experts, *shape = gathered_shape(whole)
             run = torch.nn.Parameter(torch.empty(experts // size, *shape, dtype=whole.dtype, device=whole.device))
@@ -50,13 +50,16 @@ def distribute_experts(model: Any, size: int) -> None:
             setattr(module, weight, run)
         module.num_experts //= size
         module.forward = partial(_forward, module, module.forward, groups.expert_parallel)
-    gc.collect()  # parameters of ZeRO-3 refer to themselves
+    gc.collect()  # The replaced ZeRO-3 parameters have reference cycles.
 
 
 def _forward(
     experts: Any, compute: Any, group: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor
 ) -> torch.Tensor:
-    """`hidden`: (tokens, width); `chosen` and `weights`: (tokens, experts of a token)."""
+    """Dispatch tokens to the ranks of their experts and return the weighted sum of the expert outputs.
+
+    `hidden` and the result have shape (tokens, hidden_size). `expert_indices` and `weights` have shape (tokens, top_k).
+    """
     size, per_token = torch.distributed.get_world_size(group), chosen.shape[1]
     numbers, order = chosen.flatten().sort(stable=True)
     sent = torch.bincount(numbers, minlength=size * experts.num_experts)
@@ -69,7 +72,7 @@ def _forward(
         .repeat(size)
         .repeat_interleave(received, output_size=sum(here))
     )
-    if len(own):  # else they still have to be part of the graph: other ranks wait for the way back of the gradients
+    if len(own):  # Empty rows still stay in the graph, because other ranks wait for the backward all-to-all.
         rows = compute(rows, own.unsqueeze(1), weights.new_ones(len(own), 1))
     rows = _Exchange.apply(rows, here, away, group)
     back = torch.empty_like(order).scatter_(0, order, torch.arange(len(order), device=order.device))
@@ -78,7 +81,7 @@ def _forward(
 
 
 class _Exchange(torch.autograd.Function):
-    """Rows to the ranks of a group, in order; their gradients travel back."""
+    """Exchanges the rows of a (rows, hidden_size) tensor with a differentiable all-to-all."""
 
     @staticmethod
     def forward(context: Any, rows: torch.Tensor, sent: list[int], received: list[int], group: Any) -> torch.Tensor:

@@ -1,8 +1,7 @@
-"""How the parameters of a model are called, and cut, in the safetensors files that people share. Pure.
+"""Maps model parameters to the tensor names and shapes in Hugging Face safetensors files.
 
-transformers computes all experts of a layer at once, from two large parameters; in the files each expert has three weights of
-its own. Laid one behind the other they are the large parameter, element by element. Used by the export, which writes such
-files, and by the trainer, which begins from them.
+transformers fuses all experts of a layer into two parameters, whereas the files store three weights per expert. Concatenating
+those weights in order gives the fused parameters.
 """
 
 import math
@@ -13,7 +12,7 @@ FUSED_GATE_UP, FUSED_DOWN = ".experts.gate_up_proj", ".experts.down_proj"
 
 
 class Part(NamedTuple):
-    """One tensor of a file."""
+    """Describes one tensor in a safetensors file."""
 
     name: str
     shape: tuple[int, ...]
@@ -24,7 +23,10 @@ class Part(NamedTuple):
 
 
 def parts(parameter: str, shape: Sequence[int]) -> list[Part]:
-    """What a parameter consists of, in order."""
+    """Return the safetensors entries that make up a model parameter, in concatenation order.
+
+    Fused expert parameters have shape (experts, 2 * intermediate_size, hidden_size) or (experts, hidden_size, intermediate_size).
+    """
     prefix = parameter.rpartition(".")[0]
     if parameter.endswith(FUSED_GATE_UP):
         experts, both, width = shape

@@ -1,7 +1,7 @@
-"""Explicit initial values of every parameter, and the check of them. Called once by engine.py on a fresh model.
+"""Initializes the model's parameters and verifies the result.
 
-Needed because zero.Init leaves what torch.empty found in memory in the fused expert weights. Values depend on (seed,
-parameter name, element) alone: each rank fills only its own partition, and any world size makes the same model.
+zero.Init leaves the fused expert weights uninitialized. Here, each value depends only on the seed, parameter name and element
+index, so each rank fills only its own partition and every world size produces the same model.
 """
 
 import hashlib
@@ -18,35 +18,37 @@ from ciuic_trainer.train.engine.adapter import gathered_shape, local_partition
 from .zero_partition import partition, whole_shape
 
 STANDARD_DEVIATION = 0.02
-"""Of every matrix, where the model's configuration has no initializer_range."""
+"""The standard deviation of initial weight matrices if the model's configuration has no initializer_range."""
 _BLOCK = 16384
-"""Elements drawn from one generator: a partition costs at most two blocks more than its size."""
+"""The number of elements drawn per random seed. A rank draws at most two blocks more than its partition needs."""
 
 _SOME = 16381
-"""A prime number: rows of a matrix that is filled with so many values again and again are not alike."""
+"""The length of the repeating placeholder weight pattern. It is prime, so that the rows of a matrix differ."""
 
 
 def drawn(model: Any) -> float:
-    """Standard deviation of the matrices."""
+    """Return the standard deviation for initializing the model's weight matrices."""
     return float(getattr(model.config, "initializer_range", STANDARD_DEVIATION))
 
 
 def is_factor(name: str, parameter: Any) -> bool:
-    """Of a norm. Its class has made all of them 1, or all 0 where it adds 1 itself, and they are left so."""
+    """Return whether a parameter is the scale of a normalization layer, which keeps its default of all ones or all zeros."""
     return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
 
 
 @torch.no_grad()
 def initialise(model: Any, seed: int, *, lasting: bool) -> None:
-    """Matrices are drawn, biases begin at 0. Not `lasting`: a checkpoint is about to take their place, and it is enough that the
-    model computes; to draw billions of values takes many seconds."""
+    """Draw weight matrices from a normal distribution and set biases to zero.
+
+    If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead.
+    """
     deviation = drawn(model)
     some = torch.empty(_SOME).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
     some = (some - some.mean()) / some.std() * deviation
     for name, parameter in model.named_parameters():
         start, real = partition(parameter)
         values = local_partition(parameter)
-        values[real if is_factor(name, parameter) else 0 :].zero_()  # the padding behind the last element as well
+        values[real if is_factor(name, parameter) else 0 :].zero_()  # This also clears the padding.
         if len(gathered_shape(parameter)) == 1:
             continue
         if not lasting:
@@ -63,9 +65,9 @@ def initialise(model: Any, seed: int, *, lasting: bool) -> None:
 
 @torch.no_grad()
 def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
-    """Raises TrainerError on every rank alike when a parameter is not what `initialise` should have made of it."""
+    """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation."""
     if wrong := [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]:
-        raise TrainerError(f"{len(wrong)} parameters are not {dtype}, {wrong[0]} among them")
+        raise TrainerError(f"{len(wrong)} parameters do not have the expected dtype {dtype}, including {wrong[0]}")
     for name, buffer in model.named_buffers():
         if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
             raise TrainerError(f"buffer {name} is {buffer.dtype} or not finite; expected finite torch.float32")
@@ -85,13 +87,13 @@ def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
         tolerance = wanted_deviation * (6 / size**0.5 + 0.02) + 1e-3 * wanted_mean
         if not_finite or abs(mean - wanted_mean) > tolerance or abs(deviation - wanted_deviation) > tolerance:
             raise TrainerError(
-                f"initialisation of {name} went wrong: {int(not_finite)} values not finite, mean {mean:.3g}, standard"
+                f"initialization of {name} failed: {int(not_finite)} values not finite, mean {mean:.3g}, standard"
                 f" deviation {deviation:.3g}; expected mean {wanted_mean:g}, standard deviation {wanted_deviation:g}"
             )
 
 
 def _blocks(low: int, high: int, size: int) -> Iterator[range]:
-    """The blocks of a parameter of `size` elements that meet [low, high)."""
+    """Yield the fixed-size index blocks of a parameter with `size` elements that overlap [low, high)."""
     for start in range(low - low % _BLOCK, high, _BLOCK):
         yield range(start, min(start + _BLOCK, size))
 

@@ -1,9 +1,7 @@
-"""Linear layers that compute in another precision than the rest: in fp32, or in FP8. Called by engine.py before ZeRO's hooks
-are set, and by the loop before the first step.
+"""Runs selected linear layers in fp32 or FP8. Layers must be converted before ZeRO installs its hooks.
 
-Weights, gradients and optimizer stay as they are; a layer casts what it multiplies. So a checkpoint does not depend on it.
-FP8 is torchao's, with one scale for each tensor, in the large layers of the decoder. Norms, routers, embeddings, head and
-routed experts are left alone.
+A layer only casts its operands, so weights, gradients, optimizer state and checkpoints are unaffected. FP8 uses torchao with
+per-tensor scaling in the large decoder layers. Norms, routers, embeddings, the output head and routed experts never use FP8.
 """
 
 from collections.abc import Iterable
@@ -20,18 +18,18 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from .precision import Chosen
 
 MULTIPLE = 16
-"""Of both sizes of a weight in FP8: the hardware has no other."""
+"""FP8 hardware requires both dimensions of a weight to be multiples of this value."""
 SMALL_INPUT, SMALL_OUTPUT = 4096, 1024
-"""A layer that exceeds neither is faster in bf16, by torchao's measurements on an H100."""
+"""A layer that exceeds neither size is faster in bf16 than in FP8, according to torchao's measurements on an H100."""
 
 ROUTERS = frozenset({"gate", "router"})
-"""Names of their modules in transformers. Layers inside them count, too."""
+"""transformers uses these module names for MoE routers. They and their submodules are excluded from FP8."""
 PLAIN = frozenset({"Linear", "FalconLinear"})
-"""Classes that multiply and add a bias. Some routers are linear layers that do more, which another forward pass would leave out."""
+"""Only these plain linear classes are converted. Some routers subclass Linear with extra logic that conversion would drop."""
 
 
 def named(model: Any, config: LinearPrecision) -> tuple[set[str], set[str]]:
-    """The layers that `fp32` and `bf16` mean."""
+    """Return the names of the linear layers that match `linearPrecision.fp32` and `linearPrecision.bf16`."""
     layers = [name for name, module in model.named_modules() if type(module).__name__ in PLAIN]
     return _matching(layers, config.fp32, "fp32"), _matching(layers, config.bf16, "bf16")
 
@@ -42,7 +40,7 @@ def _matching(layers: list[str], patterns: Iterable[str], field: str) -> set[str
         matching = {name for name in layers if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")}
         if not matching:
             raise ConfigurationError(
-                f"training.linearPrecision.{field}: {pattern!r} is no linear layer of the model; it has for example"
+                f"training.linearPrecision.{field}: {pattern!r} matches no linear layer of the model; its layers include"
                 f" {', '.join(layers[:3])} and {layers[-1]}"
             )
         found |= matching
@@ -65,13 +63,13 @@ def _compute_in_fp32(layer: Any, *, cast_back: bool) -> None:
 
 
 def compute_in_fp8(model: Any, *, but: set[str], sequence_length: int, emulate: bool) -> None:
-    """`emulate`: on a device without FP8, for tests."""
+    """Convert the decoder's large linear layers to FP8, except those in `exclude`. `emulate` allows tests without FP8 hardware."""
     from torchao.float8 import CastConfig, Float8LinearConfig, convert_to_float8_training
 
     large = {
         name
         for prefix, layer in model.named_modules()
-        if isinstance(layer, GradientCheckpointingLayer)  # of the decoder, which models name differently
+        if isinstance(layer, GradientCheckpointingLayer)  # Decoder layer names vary between models.
         for name, module in layer.named_modules(prefix=prefix)
         if type(module).__name__ in PLAIN and is_large(module) and not ROUTERS & {*name.split(".")}
     }
@@ -86,10 +84,10 @@ def compute_in_fp8(model: Any, *, but: set[str], sequence_length: int, emulate: 
 
 
 def in_use(chosen: Chosen, model: Any) -> Chosen:
-    """Without fp8 where no layer was large enough for it."""
+    """Return the precision actually in use, which falls back to bf16 with a warning if no layer was converted to FP8."""
     if not chosen.fp8 or _in_fp8(model):
         return chosen
-    remark = "fp8 was asked for, and no layer of the model is large enough to be faster in it: it is bf16"
+    remark = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
     return chosen._replace(fp8=False, remarks=(*chosen.remarks, remark))
 
 
@@ -100,11 +98,11 @@ def _in_fp8(model: Any) -> list[Any]:
 
 
 def compile_fp8(model: Any, device: torch.device) -> str | None:
-    """A layer casts and scales in many small steps: uncompiled it is slower than in bf16.
+    """Compile the FP8 layers, which are slower than bf16 in eager mode. Return a warning on failure, otherwise None.
 
-    For training only, whose first step may take as long as compilers do; an evaluation that did would look like a hang. A layer
-    of each size is tried first. When one fails none is compiled, and what is returned says why: a compiler that gives up between
-    a layer and its recomputation would end the step.
+    Only training is compiled: its first step has a long timeout, whereas compiling during evaluation would look like a hang.
+    One layer of each size is tested first. If any fails, none is compiled, because a compiler fallback between a forward pass
+    and its recomputation would crash the step.
     """
     from torch._dynamo import config
     from torchao.float8.float8_linear import Float8Linear
@@ -120,8 +118,8 @@ def compile_fp8(model: Any, device: torch.device) -> str | None:
         try:
             compiled: Any = torch.compile(Float8Linear.from_float(alike, layer.config).forward, dynamic=False)
             compiled(inputs).sum().backward()
-        except RuntimeError as error:  # as all errors of torch's compilers are
-            return f"layers in fp8 are not compiled, and so slower than they could be: {type(error).__name__}: {error}"
+        except RuntimeError as error:  # All torch.compile errors derive from RuntimeError.
+            return f"fp8 layers could not be compiled and will run more slowly: {type(error).__name__}: {error}"
     for layer in layers:
         _compile_training(layer)
     return None
@@ -129,7 +127,7 @@ def compile_fp8(model: Any, device: torch.device) -> str | None:
 
 def _compile_training(layer: Any) -> None:
     plain = layer.forward
-    compiled: Any = torch.compile(plain, dynamic=False)  # ZeRO's hooks, which gather the weight, run outside of it
+    compiled: Any = torch.compile(plain, dynamic=False)  # ZeRO's gather hooks stay outside the compiled graph.
 
     def forward(inputs: torch.Tensor) -> Any:
         return compiled(inputs) if torch.is_grad_enabled() else plain(inputs)

@@ -1,8 +1,8 @@
-"""Keeps the experts evenly used, in both of DeepSeek's ways. Used by step.py.
+"""Balances the load of MoE experts with DeepSeek's two methods: a routing bias and an auxiliary loss.
 
-The routers' correction bias moves towards equal load after every optimizer step; transformers routes with it and never changes
-it. And the balance loss is added to that of the language model. Layers are recomputed in the backward pass, so a router runs
-twice: what it does outside of `forward()` is not counted again.
+The routers' correction bias is adjusted toward equal load after every optimizer step; transformers uses it but never updates it.
+The auxiliary loss is added to the language model loss. Activation checkpointing runs each router twice, so only calls inside
+`ExpertBalance.forward()` are counted.
 """
 
 from collections.abc import Iterator
@@ -19,16 +19,16 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 LOAD_OF_HOLDERS, TRAFFIC = 0.05 / 0.003, 0.02 / 0.003
-"""Factors of DeepSeek-V2's device-level and communication balance losses, beside that of its expert-level one."""
+"""The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
 
 
 class ExpertLoad(NamedTuple):
-    """Of one step, on all ranks."""
+    """Summarizes how evenly one step's tokens were routed to the experts, across all ranks."""
 
     busiest_expert: float
-    """Tokens of the expert that has most, in any layer, beside the mean of its layer: 1 is even."""
+    """The highest ratio of an expert's token count to the mean of its layer. A value of 1 is perfectly balanced."""
     idle_experts: int
-    """Experts without a token, in all layers."""
+    """The number of experts, over all layers, that received no token."""
 
 
 class ExpertBalance:
@@ -46,9 +46,9 @@ class ExpertBalance:
         self._losses: list[torch.Tensor] = []
         experts = self._routers[0].num_experts if self._routers else 0
         self._counts = torch.zeros(len(self._routers), experts, dtype=torch.int64, device=device)
-        """(layers, experts): choices since the last update, of this rank until `load` has summed them."""
+        """Routed token counts since the last update, of shape (layers, experts). They are per rank until `reduce_load`."""
         self._last = self._counts
-        """Of the last step."""
+        """The last step's routed token counts over all ranks, of shape (layers, experts)."""
         for row, router in enumerate(self._routers):
             router.register_forward_hook(self._look(row))
         model.register_forward_hook(self._take_models_own)
@@ -62,13 +62,13 @@ class ExpertBalance:
             self._in_forward = False
 
     def take_loss(self) -> torch.Tensor | float:
-        """Of the last forward pass: a sum over its tokens, as the loss of the language model is."""
+        """Return and clear the last forward pass's scalar auxiliary loss. Like the main loss, it is a sum over tokens."""
         losses, self._losses = self._losses, []
         return sum(losses, 0.0)
 
     @torch.no_grad()
     def load(self) -> ExpertLoad | None:
-        """After the last forward pass of a step; None for a model without such routers."""
+        """Sum the expert load over all ranks after a step's last forward pass. Return None without DeepSeek routers."""
         if not self._routers:
             return None
         torch.distributed.all_reduce(self._counts)
@@ -78,12 +78,12 @@ class ExpertBalance:
         return ExpertLoad(round(busiest, 3), int(idle))
 
     def tokens(self) -> dict[str, list[int]]:
-        """That each expert got in the last step, on all ranks, by router. Waits for the device, and may be 15,000 numbers."""
+        """Return the last step's token count per expert, by router name. This synchronizes with the device."""
         return dict(zip(self._names, self._last.tolist(), strict=True))
 
     @torch.no_grad()
     def update(self, *, applied: bool) -> None:
-        """After an optimizer step. A skipped step was made of values that are not finite: its load says nothing."""
+        """Update the routing bias after an optimizer step. The token counts of a skipped step are unreliable and discarded."""
         if applied and self._bias_update_rate:
             load = self._counts.float()
             moves = self._bias_update_rate * torch.sign(load.mean(dim=1, keepdim=True) - load)
@@ -93,7 +93,7 @@ class ExpertBalance:
         self._counts.zero_()
 
     def _take_models_own(self, model: Any, _inputs: Any, outputs: Any) -> None:
-        """Other models with experts have a balance loss in them, where `output_router_logits` asks for it."""
+        """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is set."""
         own = getattr(outputs, "aux_loss", None)
         if own is None and not self._routers and getattr(model.config, "output_router_logits", False):
             raise ConfigurationError(
@@ -108,7 +108,7 @@ class ExpertBalance:
             logits, _, chosen = outputs
             if self._in_forward:
                 self._counts[row] += _marked(chosen, like=logits).sum(dim=0).long()
-            if self._factor and torch.is_grad_enabled():  # when recomputed too: autograd wants the same operations
+            if self._factor and torch.is_grad_enabled():  # Recomputation must repeat the same operations.
                 samples, tokens, _ = inputs[0].shape
                 loss = self._factor * tokens * imbalance(router, logits, chosen, samples, self._holders)
                 if self._in_forward:
@@ -118,11 +118,12 @@ class ExpertBalance:
 
 
 def imbalance(router: Any, logits: torch.Tensor, chosen: torch.Tensor, samples: int, holders: int = 1) -> torch.Tensor:
-    """Sum over the samples of `sum_i f_i * P_i`, which is 1 where a sample uses all experts alike.
+    """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples. A perfectly balanced sample contributes 1.
 
-    f: how often an expert is chosen, beside the mean; P: its mean share of the scores. DeepSeek-V2 counts what the router chose,
-    DeepSeek-V3 what it would choose without bias and groups. `holders`: ranks that share the experts. With more than one,
-    DeepSeek-V2 has two more such sums: over the load of the holders, and over the tokens that are sent to each.
+    `logits` has shape (samples * length, experts) and `expert_indices` has shape (samples * length, top_k).
+    f_i is expert i's selection frequency relative to the mean, and P_i is its mean routing probability. DeepSeek-V2
+    (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437) counts the top-k without bias and groups.
+    If the experts are spread over several `devices`, DeepSeek-V2 adds its device-level and communication balance losses.
     """
     is_v3 = isinstance(router, DeepseekV3TopkRouter)
     if is_v3:
@@ -138,12 +139,12 @@ def imbalance(router: Any, logits: torch.Tensor, chosen: torch.Tensor, samples: 
     if holders == 1 or is_v3:
         return total
     is_sent = is_chosen.view(samples, -1, holders, experts // holders).amax(dim=3)
-    most: int = min(router.top_k, holders, router.topk_group * max(1, holders // router.num_group))  # of a token
+    most: int = min(router.top_k, holders, router.topk_group * max(1, holders // router.num_group))
     load, traffic = often.view(samples, holders, -1).mean(dim=2), is_sent.mean(dim=1) * (holders / most)
     of_holders = (LOAD_OF_HOLDERS * load + TRAFFIC * traffic) * share.view(samples, holders, -1).sum(dim=2)
     return total + of_holders.sum()
 
 
 def _marked(chosen: torch.Tensor, *, like: torch.Tensor) -> torch.Tensor:
-    """(tokens, experts): 1 for those chosen. Nothing here makes the host wait for an accelerator, as bincount would."""
+    """Return a multi-hot mask of the selected experts, of shape (tokens, experts). Unlike bincount, this needs no device sync."""
     return torch.zeros_like(like).scatter_(1, chosen, 1.0)

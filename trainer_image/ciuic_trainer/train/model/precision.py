@@ -1,7 +1,4 @@
-"""The type that the model computes in: what is asked for, where the device can, and otherwise something that is said.
-
-Used by engine.py and the loop.
-"""
+"""Chooses the training precision, falling back with a warning if the device does not support the requested one."""
 
 from typing import NamedTuple
 
@@ -14,11 +11,11 @@ from ciuic_trainer.train.base.device import Device
 
 class Chosen(NamedTuple):
     dtype: torch.dtype
-    """Of weights and activations in forward and backward pass."""
+    """The dtype of weights and activations in the forward and backward passes."""
     fp8: bool = False
-    """In the large linear layers."""
+    """Whether the large linear layers compute in FP8."""
     remarks: tuple[str, ...] = ()
-    """What was asked for and is not so, a sentence each."""
+    """There is one warning for each fallback from the requested precision."""
 
     @property
     def name(self) -> str:
@@ -31,15 +28,15 @@ def choose(training: Training, device: Device) -> Chosen:
     dtype = _dtype(training.precision, device)
     if dtype == torch.bfloat16 and not device.has_bf16 and not device.is_cpu:
         dtype = torch.float16
-        remarks.append(f"bf16 is slow on {device.torch}: it is fp16, with a loss scale")
+        remarks.append(f"Using fp16 with loss scaling instead of bf16, which is slow on {device.torch}.")
     elif dtype == torch.float16 and not device.has_fp16:
         dtype = torch.bfloat16
-        remarks.append(f"fp16 was asked for, which {device.torch} does not have: it is bf16, without a loss scale")
+        remarks.append(f"Using bf16 without loss scaling instead of fp16, which {device.torch} does not support.")
     fp8 = training.precision is Precision.FP8
     if fp8 and not device.has_fp8:
         fp8 = False
         remarks.append(
-            f"fp8 was asked for, which {device.torch} does not have (NVIDIA's Ada, Hopper and later do): it is bf16"
+            f"Using bf16 instead of fp8, which {device.torch} does not support. FP8 requires NVIDIA Ada, Hopper or later."
         )
     return Chosen(dtype, fp8, tuple(remarks))
 

@@ -1,6 +1,6 @@
-"""Initial weights out of safetensors files, as the hub has them. Used by engine.py.
+"""Loads pretrained weights from Hugging Face safetensors files.
 
-Each rank takes the elements of its own partitions: nobody holds the whole model, and nothing is read that is not needed.
+Each rank reads only the bytes of its own partitions, so no rank holds the whole model.
 """
 
 from collections.abc import Iterator
@@ -20,26 +20,26 @@ DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 
 
 class Stored(NamedTuple):
-    """One tensor in one file."""
+    """Locates one tensor in a safetensors file."""
 
     file: str
     start: int
-    """In the file, in bytes."""
+    """The byte offset of the tensor in its file."""
     dtype: str
     shape: tuple[int, ...]
 
 
 class Wanted(NamedTuple):
     values: torch.Tensor
-    """Where it goes."""
+    """The flat destination tensor for the bytes that are read."""
     dtype: torch.dtype
-    """Of the file."""
+    """The dtype in which the file stores the values."""
     piece: ObjectRange
 
 
 class Weights:
     def __init__(self, files: WeightFiles, model: Any) -> None:
-        """Of the model but for its head, as GPT-2's, files leave out what it calls all the rest."""
+        """Index the pretrained tensors by name, adding the base model prefix if the files omit it, as GPT-2's do."""
         self._name = files.name
         tensors = {
             name: Stored(file, start + entry["data_offsets"][0], entry["dtype"], tuple(entry["shape"]))
@@ -51,8 +51,8 @@ class Weights:
         self._tensors = {f"{body}{name}": stored for name, stored in tensors.items()}
 
     def wanted(self, parameter: str, shape: tuple[int, ...], start: int, values: torch.Tensor) -> Iterator[Wanted]:
-        """What fills `values`, from element `start` of the parameter on."""
-        at = 0  # where the part begins in the parameter
+        """Yield the file reads that fill the flat tensor `values` with a parameter's elements, beginning at index `start`."""
+        at = 0
         for part in self._parts(parameter, shape):
             low, high = max(start, at), min(start + len(values), at + part.elements)
             if low < high:
@@ -70,15 +70,15 @@ class Weights:
         if found is None or found.shape != part.shape or found.dtype not in DTYPES:
             has = f"has {part.name} as {found.dtype} {found.shape}" if found else f"has no {part.name}"
             raise ConfigurationError(
-                f"{FIELD}: {self._name} {has}, and the model needs it as BF16, F16 or F32 {part.shape}; name the folder of"
-                " this very model"
+                f"{FIELD}: {self._name} {has}, but the model needs it as BF16, F16 or F32 {part.shape}; use weights that"
+                " match training.model"
             )
         return found
 
 
 @torch.no_grad()
 def load(model: Any, files: WeightFiles) -> None:
-    """Parameters that are partitioned, and the biases of the routers."""
+    """Load this rank's parameter partitions and all persistent buffers. Raises ConfigurationError on a missing or wrong tensor."""
     weights = Weights(files, model)
     wanted: list[Wanted] = []
     for name, parameter in model.named_parameters():

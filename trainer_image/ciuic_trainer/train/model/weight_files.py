@@ -1,6 +1,6 @@
-"""Safetensors files with weights to begin with: in a folder of the pod, or in S3 by way of the agent. Used by `pretrained`.
+"""Reads pretrained safetensors files from a directory in the pod, or from S3 through the agent.
 
-Of S3 a rank asks for the bytes of its own partitions, many at once, so that all ranks together fetch the model once.
+From S3, each rank requests only the byte ranges of its partitions, in batches, so the job downloads the model once in total.
 """
 
 import json
@@ -18,21 +18,21 @@ from ciuic_trainer.train.data import remote_files
 FIELD = "training.model.pretrained"
 CONFIG, INDEX, ALONE = "config.json", "model.safetensors.index.json", "model.safetensors"
 LENGTH_BYTES = 8
-"""At the start of each file, of the header that follows."""
+"""A safetensors file starts with its header length, encoded in this many bytes."""
 BATCH_BYTES = 32 * 1024**2
 AHEAD = 2
-"""Batches that are on their way or lie there at once."""
+"""At most this many batches of weights are downloading or waiting on disk at a time."""
 
 
 class WeightFiles(Protocol):
     name: str
     config: Path
-    """What transformers reads it from."""
+    """The local path of the model's config.json, or of the directory that contains it."""
 
     def names(self) -> Sequence[str]: ...
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
-        """Their bytes, in this order."""
+        """Yield the content of each requested byte range, in order."""
 
 
 def open_weights(path: str | None, env: RankEnv) -> WeightFiles | None:
@@ -56,7 +56,7 @@ class FolderFiles:
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         for piece in pieces:
             if piece.file not in self._mapped:
-                with (self._folder / piece.file).open("rb") as opened:  # torch wants what it could write to
+                with (self._folder / piece.file).open("rb") as opened:  # PyTorch needs a writable buffer.
                     self._mapped[piece.file] = memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
             yield self._mapped[piece.file][piece.start : piece.end]
 
@@ -70,7 +70,7 @@ class StoreFiles:
         self.config = self._whole(CONFIG)
 
     def names(self) -> Sequence[str]:
-        """Of a small model there is one file, and no index."""
+        """Return the safetensors file names from the model's index, or the single default file if there is no index."""
         index = DataFile(name=f"{self._asker}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
         data_requests.request_files(self._folder, self._asker, [index])
         text = remote_files.wait(self._folder, index.name, FIELD).read_bytes()
@@ -90,7 +90,7 @@ class StoreFiles:
         data_requests.request_files(self._folder, self._asker, ())
 
     def _whole(self, name: str) -> Path:
-        """A small file that stays."""
+        """Download a small file completely, keep it on disk and return its path."""
         file = DataFile(name=f"{self._asker}-{name}", url=f"{self.name}/{name}")
         data_requests.request_files(self._folder, file.name, [file])
         return remote_files.wait(self._folder, file.name, FIELD)
@@ -110,10 +110,10 @@ def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
 
 
 def headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
-    """Name of each file, where its tensors begin, and what it says of each of them."""
+    """Yield the name, data offset in bytes and parsed header of each safetensors file."""
     names = files.names()
     if not names:
-        raise ConfigurationError(f"{FIELD}: {files.name} holds no safetensors files; mount the folder")
+        raise ConfigurationError(f"{FIELD}: {files.name} holds no safetensors files; mount the model directory there")
     lengths = [
         int.from_bytes(data, "little") for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])
     ]

@@ -1,7 +1,6 @@
-"""Which elements of a parameter this rank keeps. Used wherever values are written to or read from ZeRO-3's partitions.
+"""Determines which elements of a ZeRO-3 parameter this rank holds.
 
-Rank r of n has the r-th of n equal parts, whether all ranks share the parameter or, with expert parallelism, only those that
-hold the same experts.
+Rank r of n holds the r-th of n equal parts, with or without expert parallelism.
 """
 
 import math
@@ -10,18 +9,18 @@ import torch.distributed
 
 from ciuic_trainer.train.engine.adapter import gathered_shape, partition_size
 
-RUNS = "ciuic_runs"
-"""Attribute of a parameter that is one of so many equal runs of a whole one (expert_parallel.py)."""
+RUNS = "ciuic_expert_slices"
+"""Under expert parallelism, this parameter attribute holds the number of slices into which the full weight was split."""
 
 
 def whole_shape(parameter: torch.nn.Parameter) -> tuple[int, ...]:
-    """Of a ZeRO-3 parameter, over all ranks."""
+    """Return the full shape of a ZeRO-3 parameter, including the experts on other ranks."""
     first, *rest = gathered_shape(parameter)
     return (first * getattr(parameter, RUNS, 1), *rest)
 
 
 def partition(parameter: torch.nn.Parameter) -> tuple[int, int]:
-    """The first element on this rank, and how many it has without padding."""
+    """Return the start index and unpadded length of this rank's partition of a flattened parameter."""
     size = partition_size(parameter)
     start = size * torch.distributed.get_rank()
     return start, max(0, min(size, math.prod(whole_shape(parameter)) - start))

@@ -1,6 +1,6 @@
-"""How busy the job's devices are, and what follows from it for the accumulation. Rank 0 asks Prometheus; used by the loop.
+"""Adjusts gradient accumulation to the GPU load that Prometheus reports.
 
-What was read is given to all ranks, and each computes the same number of micro-steps from it. No torch here.
+Rank 0 queries Prometheus and broadcasts the reading, so all ranks compute the same number of micro-steps.
 """
 
 import json
@@ -23,7 +23,7 @@ IDLE_PERCENT = 60.0
 IDLE_STEPS = 3
 SPARE_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 20.0, 5.0
 MOST = 4
-"""Times gradientAccumulation."""
+"""Dynamic accumulation grows to at most this multiple of gradientAccumulation."""
 
 
 class Load(NamedTuple):
@@ -32,10 +32,10 @@ class Load(NamedTuple):
 
 
 class LoadState(msgspec.Struct, frozen=True, kw_only=True):
-    """Part of the checkpoint: a resumed job goes on with the same number."""
+    """Holds the state of dynamic gradient accumulation. It is checkpointed, so a resumed job keeps its batch size."""
 
     factor: float = 1.0
-    """On gradientAccumulation, which may be another one after the job was suspended."""
+    """The multiplier on gradientAccumulation. It is relative, because that setting can change while the job is suspended."""
     idle_in_a_row: int = msgspec.field(default=0, name="consecutive_idle_steps")
 
 
@@ -54,7 +54,7 @@ def after(state: LoadState, load: Load) -> LoadState:
 
 
 class LoadWatch:
-    """Reads in a thread, so that no step waits for it."""
+    """Polls Prometheus for the GPU load on a background thread, so that training never waits for it."""
 
     def __init__(self, queries: LoadQueries, say: Callable[[str], None], pause_seconds: float = PAUSE_SECONDS) -> None:
         self._queries = queries
@@ -64,7 +64,7 @@ class LoadWatch:
         threading.Thread(target=self._work, name="load", daemon=True).start()
 
     def take(self) -> Load | None:
-        """What was read since the last call, if anything was: one reading counts for one step."""
+        """Return the newest GPU load reading, or None if there is no new one. Each reading is returned only once."""
         load, self._load = self._load, None
         return load
 
@@ -75,7 +75,7 @@ class LoadWatch:
             try:
                 self._load = Load(self._ask(self._queries.utilization), self._ask(self._queries.free_memory))
             except (OSError, ValueError, HTTPException) as error:
-                problem = f"the accumulation stays as it is: {error}"
+                problem = f"Cannot read the GPU load from Prometheus, so gradient accumulation is unchanged: {error}."
             if problem and problem != said:
                 self._say(problem)
             said = problem
@@ -86,14 +86,12 @@ class LoadWatch:
         with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as answer:
             values = numbers(json.load(answer))
         if len(values) != 1 or not math.isfinite(values[0]):
-            raise ValueError(
-                f"{query} has the answer {values}, not one number; correct training.accumulation.prometheus"
-            )
+            raise ValueError(f"{query} returned {values}, not one number; correct training.accumulation.prometheus")
         return values[0]
 
 
 def numbers(answer: Any) -> list[float]:
-    """Of an instant query. None in a range, a text, or what is no Prometheus."""
+    """Return the values of a Prometheus scalar or vector response, or an empty list for any other response."""
     match answer:
         case {"data": {"resultType": "scalar", "result": [_, value]}}:
             return [float(value)]

@@ -1,14 +1,13 @@
-"""What to do about steps that would harm the model. Pure; the state is kept in the checkpoint. Used by watch.py.
+"""Decides how to handle bad steps, whose loss or gradient is non-finite or spikes. The state is stored in checkpoints.
 
-    a bad step            skipped by all ranks
-    of bad samples        they are not used again
-    ... of one rank       DAMAGED_STEPS times in a row: it is no sample, the rank's device computes wrong, and the rank ends
-    of anything else      a second one within RECENT_STEPS halves the learning rate, which doubles again after as many good ones
-    a third one in a row  of steps that were not finite or whose loss was a spike: the weights are to blame. The job goes back
-                          to a checkpoint from before, leaves out the samples since then and halves the learning rate. Unless
-                          samples from before have the loss that they had: then the data are others, and the job goes on
+All ranks skip a bad step. What happens next depends on the cause:
 
-A step is of bad samples when the losses of a few of its micro-batches are not finite and those of the others are.
+- If at most half of the micro-batches have a non-finite loss, their samples are excluded from further training.
+- If those micro-batches are on the same rank for FAULTY_RANK_STEPS consecutive steps, its device is faulty and the rank exits.
+- Otherwise, a second bad step within RECENT_STEPS halves the learning rate. It doubles again after as many good steps.
+- A third consecutive non-finite step or loss spike means that the model has diverged. The job rolls back to an earlier
+  checkpoint, skips the suspect samples and halves the learning rate. However, if earlier samples still have a normal loss, the
+  data has changed rather than the model, and training continues.
 """
 
 import enum
@@ -25,19 +24,21 @@ from ciuic_api.wire.messages import Rollback
 
 RECENT_STEPS = 128
 SKIPS_ALLOWED = 2
-"""In a row, of steps that speak of damaged weights."""
+"""This many consecutive non-finite steps or loss spikes are tolerated. One more triggers a rollback."""
 LOWER, LOWEST = 0.5, 0.125
 LEAST_SIGMA = 0.01
-"""Of losses, as a part of their mean: where values hardly differ, six standard deviations are nothing."""
+"""The minimum standard deviation of the loss, relative to its mean. It prevents false spikes when the loss is nearly constant."""
 LEAST_LOG_SIGMA = 0.25
-"""Of the logarithms of norms: six of them are 4.5 times the usual. Of 10,000 healthy steps of the tiny model 15 were more than six
-standard deviations above it, at 1.4 to 1.9 times the usual."""
+"""The minimum standard deviation of the log gradient norm, which puts the six-sigma spike threshold at 4.5 times the usual norm.
+
+Without it, 15 of 10,000 healthy steps of the tiny model counted as spikes, at only 1.4 to 1.9 times the usual norm.
+"""
 DAMAGED_STEPS = 5
-"""Samples are drawn at random: bad ones do not meet the same rank again and again, and no other."""
+"""A rank that alone has non-finite losses for this many consecutive steps is faulty: shuffled bad samples would hit others too."""
 BLACKLIST_LIMIT = 1024
-"""Samples; with more of them the data is broken, and a person should look at it."""
+"""If more samples than this are excluded for non-finite losses, the job fails so that the user checks the data."""
 BAD_MICRO_BATCHES = 16
-"""So many may be large: a bad sample takes the others of its micro-batch with it."""
+"""The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole micro-batch."""
 
 
 class Verdict(enum.StrEnum):
@@ -47,7 +48,7 @@ class Verdict(enum.StrEnum):
     LOSS_SPIKE = "LossSpike"
     GRADIENT_SPIKE = "GradientSpike"
     OVERFLOW = "Overflow"
-    """Of fp16 under a loss scale that was too high. Skipped, and the scale lowered: how the scale finds its way."""
+    """The fp16 gradients overflowed. The step is skipped and the loss scale lowered, which is normal for dynamic loss scaling."""
 
     @property
     def finite(self) -> bool:
@@ -59,22 +60,22 @@ class Verdict(enum.StrEnum):
 
     @property
     def speaks_of_damage(self) -> bool:
-        """Of the weights, when it comes again and again. A large gradient alone passes by."""
+        """Whether repeated steps with this verdict indicate a diverged model. Gradient spikes alone are transient."""
         return self.bad and self is not Verdict.GRADIENT_SPIKE
 
 
 class Start(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a step."""
+    """Records the step count and data cursor at the start of a training step."""
 
     completed: int = msgspec.field(default=0, name="completed_steps")
-    """Steps before it."""
+    """The number of steps completed before this step."""
     place: int = msgspec.field(default=0, name="cursor")
-    """Of its first sample in their order."""
+    """The position of the step's first sample in the shuffled order."""
     micro_steps: int = 1
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
-    """What bad steps have made of the learning rate."""
+    """Records how far the learning rate has been reduced because of bad steps."""
 
     factor: float = 1.0
     changed_at: int = msgspec.field(default=0, name="changed_at_step")
@@ -84,35 +85,35 @@ class Rate(msgspec.Struct, frozen=True, kw_only=True):
 class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[float, ...] = ()
     norms: tuple[float, ...] = msgspec.field(default=(), name="gradient_norms")
-    """Both of the last steps that were finite. Spikes are among them: what has become usual is no spike any more."""
+    """The gradient norms of recent finite steps. Like `losses`, they include spikes, so that the baseline adapts."""
     newest: Start = msgspec.field(default=Start(), name="latest_step")
-    """Of the newest step, overflows left out: many of them may come between the damage and the first bad step."""
+    """The latest step, ignoring fp16 overflows, many of which can occur between a harmful update and the first bad step."""
     damaged_in_a_row: int = msgspec.field(default=0, name="consecutive_bad_steps")
-    """Steps that speak of damaged weights."""
+    """The number of consecutive steps with a non-finite value or a loss spike."""
     suspect: Start = msgspec.field(default=Start(), name="suspect_step")
-    """Of the step before the first of those: its update may have done the damage."""
+    """The step just before the consecutive bad steps. Its update may have damaged the weights."""
     previous: Start = msgspec.field(default=Start(), name="previous_step")
-    """Of the step before the newest."""
+    """The step that preceded `latest_step`."""
     innocent: Start = msgspec.field(default=Start(), name="last_good_step")
-    """Of the step before the suspect one, on whose samples a damaged model is worse than it was."""
+    """The step before `suspect_step`. Its samples are evaluated again to test whether the model got worse."""
     rate_before: Rate = msgspec.field(default=Rate(), name="lr_before_bad_steps")
-    """As it was before the first of those."""
+    """The learning rate reduction that was in effect before the consecutive bad steps."""
     last_bad_step: int | None = None
-    """A spike, or one of those above."""
+    """The most recent step with a spike or a non-finite value that was not attributed to specific samples."""
     rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
     rate_changed_at: int = msgspec.field(default=0, name="lr_changed_at_step")
     blacklist: tuple[int, ...] = msgspec.field(default=(), name="excluded_samples")
-    """Samples, sorted."""
+    """The sorted indices of the samples that are excluded because they caused a non-finite loss."""
     bad_rank: int | None = None
-    """That had all bad samples of the newest step, if one had."""
+    """The only rank with non-finite losses in the latest step, or None if there was not exactly one."""
     bad_rank_steps: int = 0
-    """For how many steps in a row it was this one."""
+    """The number of consecutive steps in which only `bad_rank` had non-finite losses."""
     skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
-    """Places that are left out since the job went back, as far as they are ahead."""
+    """The sample ranges to skip after a rollback. Ranges behind the data cursor are dropped."""
 
 
 def judge(config: Guards, state: GuardState, loss: float, norm: float) -> Verdict:
-    """Of a step whose gradient is complete and not applied yet."""
+    """Classify a step as good, non-finite or a spike from its loss and gradient norm, before the update is applied."""
     if not math.isfinite(loss):
         return Verdict.LOSS_NOT_FINITE
     if not math.isfinite(norm):
@@ -136,7 +137,7 @@ def after(
     bad_samples: Mapping[int, int],
     micro_steps: int = 1,
 ) -> GuardState:
-    """`step` is done or skipped, over the samples from `place` on. `bad_samples`: with the rank that had each."""
+    """Return the guard state after an applied or skipped step. `bad_samples` maps samples with a non-finite loss to their ranks."""
     if verdict is Verdict.OVERFLOW:
         return state
     newest = Start(completed=step - 1, place=place, micro_steps=micro_steps)
@@ -150,8 +151,12 @@ def after(
         changes["losses"] = (*state.losses, loss)[-config.spike_window_steps :]
         changes["norms"] = (*state.norms, norm)[-config.spike_window_steps :]
     bad_ranks = {*bad_samples.values()}
-    changes["bad_rank"] = alone = bad_ranks.pop() if len(bad_ranks) == 1 else None
-    changes["bad_rank_steps"] = 0 if alone is None else 1 + state.bad_rank_steps * (alone == state.bad_rank)
+    if len(bad_ranks) == 1:
+        (bad_rank,) = bad_ranks
+        earlier_steps = state.bad_rank_steps if bad_rank == state.bad_rank else 0
+        changes |= {"bad_rank": bad_rank, "bad_rank_steps": earlier_steps + 1}
+    else:
+        changes |= {"bad_rank": None, "bad_rank_steps": 0}
     if bad_samples:
         changes["blacklist"] = tuple(sorted({*state.blacklist, *bad_samples}))
     elif verdict.bad:
@@ -165,8 +170,10 @@ def after(
 
 
 def back(since: Start, place: int, why: str, restored: int | None = None) -> Rollback:
-    """To before a step, leaving out its samples and all up to `place`. `restored`: the step from which the job went on after
-    it had gone back a moment ago, which was not far enough."""
+    """Build a request to roll back to before the step `since` and skip the samples from there up to `cursor`.
+
+    If a recent rollback did not go far enough, `restored` is the step it resumed from, and this request goes further back.
+    """
     to_step = since.completed if restored is None else min(since.completed, restored - 1)
     return Rollback(
         message=why,
@@ -176,7 +183,7 @@ def back(since: Start, place: int, why: str, restored: int | None = None) -> Rol
 
 
 def gone_back(state: GuardState, skips: Sequence[Skip], step: int) -> GuardState:
-    """Of a checkpoint of `step`, with what became known after it was made."""
+    """Add the skipped sample ranges and learning rate reductions of later rollbacks to the state restored at `step`."""
     if not skips:
         return state
     factor = max(LOWEST, state.rate_factor * math.prod(skip.rate_factor for skip in skips))
@@ -184,13 +191,13 @@ def gone_back(state: GuardState, skips: Sequence[Skip], step: int) -> GuardState
 
 
 def is_usual(config: Guards, state: GuardState, loss: float) -> bool:
-    """Among the losses before the newest bad steps."""
+    """Return whether a loss is within the spike threshold of the losses recorded before the latest bad steps."""
     before = state.losses[: -state.damaged_in_a_row]
     return bool(before) and loss <= _limit(config.spike_sigma, before)
 
 
 def with_other_data(state: GuardState) -> GuardState:
-    """What was usual is none any more: a loss that is higher from now on speaks of no damage, nor did the newest ones."""
+    """Clear the spike baseline after the data has changed, and undo learning rate cuts caused by the latest bad steps."""
     if state.damaged_in_a_row:
         rate = state.rate_before
         state = msgspec.structs.replace(
@@ -200,7 +207,7 @@ def with_other_data(state: GuardState) -> GuardState:
 
 
 def passed(state: GuardState, place: int, count: int) -> tuple[GuardState, int]:
-    """Where the next `count` samples are that may be used, from `place` on."""
+    """Advance the data cursor until the next `count` samples overlap no skipped range. Return the new state and cursor."""
     while skip := next((one for one in state.skips if one.first < place + count and place < one.end), None):
         place = skip.end
     ahead = tuple(skip for skip in state.skips if skip.end > place)
@@ -208,8 +215,7 @@ def passed(state: GuardState, place: int, count: int) -> tuple[GuardState, int]:
 
 
 def bad_rows(finite: Collection[bool]) -> list[int]:
-    """Which micro-batches of a step are themselves to blame, by whether the loss of each is finite. None when most of them
-    are not: then it is the model."""
+    """Return the indices of the micro-batches with a non-finite loss. If they are the majority, blame the model and return []."""
     rows = [number for number, is_finite in enumerate(finite) if not is_finite]
     return rows if 2 * len(rows) <= len(finite) else []
 
@@ -220,7 +226,7 @@ def _limit(sigma: float, values: Sequence[float]) -> float:
 
 
 def _log_limit(sigma: float, values: Sequence[float]) -> float:
-    """Of norms, whose logarithms are spread evenly: counted on the norms themselves, healthy runs have spikes."""
+    """Return the spike threshold for gradient norms. It uses log space, because healthy norms have a long upper tail."""
     logarithms = [math.log(max(value, sys.float_info.min)) for value in values]
     mean = statistics.fmean(logarithms)
     return math.exp(mean + sigma * max(statistics.pstdev(logarithms, mean), LEAST_LOG_SIGMA))

@@ -1,8 +1,7 @@
-"""The optimizer's parameter groups, and their learning rates before each step. Used by engine.py and the loop.
+"""Builds the optimizer's parameter groups and sets their learning rates.
 
-A group is a band of layers (ciuic_api.training.learning_rate), with or without weight decay: matrices decay, vectors (norms) do
-not. The rate of a group needs no saving: it is computed before every step from the step, the configuration and what a
-checkpoint holds anyway.
+Each range of layers has two groups: matrices with weight decay, and vectors without. Learning rates are not checkpointed, because
+they are recomputed before every step from the step number, the configuration and the training state.
 """
 
 import re
@@ -14,11 +13,11 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.train.engine.adapter import Engine, gathered_shape
 
 _LAYER = re.compile(r"\.(\d+)\.")
-"""The first number in a parameter's name is that of its layer."""
+"""The first number in a parameter's name is its layer index."""
 
 
 class Rates(NamedTuple):
-    """Of all groups at one step."""
+    """Holds the lowest and highest learning rate over all parameter groups at one step."""
 
     lowest: float
     highest: float
@@ -28,7 +27,7 @@ class Rates(NamedTuple):
 
 
 def parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
-    """For torch.optim.AdamW, those without parameters left out."""
+    """Return the non-empty parameter groups for torch.optim.AdamW."""
     layers = training.model.dimensions().layers
     parameters = dict(model.named_parameters())
     layer = layers_of(list(parameters), layers)
@@ -46,8 +45,10 @@ def parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
 
 
 def layers_of(paths: Sequence[str], layers: int) -> dict[str, int]:
-    """From 1 to `layers`, for parameters in their order. What comes before all layers, the embedding, belongs to the first
-    one; the last norm and the head to the last."""
+    """Map parameter names, given in model order, to layer numbers from 1 to `layers`.
+
+    The embedding counts as part of the first layer. The final norm and the output head count as part of the last.
+    """
     found: dict[str, int] = {}
     beside = 1
     for path in paths:
@@ -58,7 +59,7 @@ def layers_of(paths: Sequence[str], layers: int) -> dict[str, int]:
 
 
 def set_rates(engine: Engine, training: Training, step: int, factor: float) -> Rates:
-    """`factor` is what the controllers make of the planned rate."""
+    """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
     for group in engine.param_groups:
         planned = compute_learning_rate(training.learning_rate, step, training.steps, group["warmup"])
         group["lr"] = planned * factor

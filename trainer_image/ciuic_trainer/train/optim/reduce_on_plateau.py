@@ -1,7 +1,7 @@
-"""The controller behind `training.learningRate.reduceOnPlateau`: how much less than planned the rate is, by how the loss falls.
+"""Lowers the learning rate when the training loss stops improving (`training.learningRate.reduceOnPlateau`).
 
-Pure. The loop feeds it the mean loss of every step that was applied, which is the same on all ranks, and keeps its state
-in the checkpoint, so a resumed run takes the same decisions at the same steps.
+The input is the mean loss of each applied step, which is the same on all ranks. The state is checkpointed, so a resumed run makes
+the same decisions at the same steps.
 """
 
 import msgspec
@@ -9,28 +9,28 @@ import msgspec
 from ciuic_api.training.learning_rate import ReduceOnPlateau
 
 FLAT_WINDOWS = 2
-"""In a row; one alone may be chance."""
+"""The learning rate drops after this many consecutive windows without improvement. A single one may be noise."""
 
 
 class Annealing(msgspec.Struct, frozen=True, kw_only=True):
     factor: float = 1.0
-    """On all later rates."""
+    """The multiplier on the scheduled learning rate."""
     loss_sum: float = 0.0
-    """Of the window that is being filled."""
+    """The sum of the losses in the current window of steps."""
     loss_count: int = 0
     previous_mean: float | None = None
-    """Of the window before."""
+    """The mean loss of the previous window of steps."""
     flat_windows: int = msgspec.field(default=0, name="plateau_windows")
-    """In a row, until now."""
+    """The number of consecutive windows in which the loss did not improve."""
 
 
 def measured_anew(state: Annealing) -> Annealing:
-    """The data are others: the losses so far are no measure for those to come."""
+    """Discard the loss history after the data has changed, but keep the learning rate factor."""
     return Annealing(factor=state.factor)
 
 
 def observe(config: ReduceOnPlateau | None, state: Annealing, loss: float) -> Annealing:
-    """After one applied step."""
+    """Record the loss of an applied step, and lower the learning rate factor if the loss has plateaued."""
     if config is None:
         return state
     state = msgspec.structs.replace(state, loss_sum=state.loss_sum + loss, loss_count=state.loss_count + 1)
