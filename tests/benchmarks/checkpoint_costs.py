@@ -65,7 +65,7 @@ TOKEN = "of this measurement"
 def deepspeed_saves_too(folder: Path) -> None:
     """And the memory for copies has been written to before, as in a job that has run for a while: the kernel gives pages away
     when they are first used."""
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").Checkpoints
+    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
     begin, ours = checkpoints.__init__, checkpoints.save
 
     def begin_with_used_buffers(self: Any, *arguments: Any) -> None:
@@ -85,7 +85,7 @@ def deepspeed_saves_too(folder: Path) -> None:
 
 
 def deepspeed_loads_too(folder: Path) -> None:
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").Checkpoints
+    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
     ours = checkpoints.restore
 
     def restore(self: Any, checkpoint: CheckpointId) -> Any:

@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 from tests.benchmarks import corpus
 from tests.support import benchmark_report
@@ -53,9 +53,9 @@ class Samples(Dataset[torch.Tensor]):
 
 def ours(folder: Path, length: int) -> Iterator[object]:
     split = TokenSplit([LocalFiles(folder)], Split.TRAIN, length)
-    order, place = sample_order(split.sizes, 42, Mixture()), 0
+    order, place = build_sample_order(split.sizes, 42, Mixture()), 0
     while True:
-        yield torch.from_numpy(batch(split, order, place, BATCH))
+        yield torch.from_numpy(read_batch(split, order, place, BATCH))
         place += BATCH
 
 

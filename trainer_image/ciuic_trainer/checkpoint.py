@@ -33,17 +33,17 @@ from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX, PARTITIONED
 from ciuic_trainer.checkpointing.shard_format import Shard
 from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.rank_env import ATTEMPT, RankEnv
-from ciuic_trainer.train.base.device import Device, vendor_of
+from ciuic_trainer.train.base.device import Device, find_vendor
 from ciuic_trainer.train.base.errors import RestoreError, TrainerError
-from ciuic_trainer.train.checkpoints.async_writer import Copying
+from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
 from ciuic_trainer.train.checkpoints.state import (
     Snapshot,
     TrainState,
-    finite,
-    random_generators,
-    restore,
-    restore_random_generators,
-    snapshot,
+    capture_rng_state,
+    is_state_finite,
+    restore_rng_state,
+    restore_snapshot,
+    take_snapshot,
 )
 from ciuic_trainer.train.engine.adapter import Engine, is_engine
 
@@ -82,13 +82,13 @@ def save(step: int, *objects: Stateful, final: bool = False) -> None:
 
 class _Checkpointer:
     def __init__(self, env: RankEnv) -> None:
-        vendor = vendor_of(env)
+        vendor = find_vendor(env)
         module = torch.get_device_module(vendor.device)
         device = vendor.device if vendor.device == "cpu" else f"{vendor.device}:{module.current_device()}"
         self._env = env
         self._device = Device(torch.device(device), module, vendor.backend)
         self._sender = Sender(env.messages_socket)
-        self._writer = Copying(
+        self._writer = SnapshotWriter(
             env, self._device.torch, self._sender, self._report_skipped, functools.partial(progress.phase, "checkpoint")
         )
         self._stop_requested = False
@@ -109,8 +109,8 @@ class _Checkpointer:
         return self._env.restore.step
 
     def save(self, step: int, objects: Sequence[Stateful], *, final: bool) -> None:
-        stopping = not self._writer.all(not self._stop_requested)
-        if self._writer.due(step, final=final or stopping):
+        stopping = not self._writer.all_ranks_agree(not self._stop_requested)
+        if self._writer.is_due(step, final=final or stopping):
             with progress.phase("checkpoint"):
                 self._write_snapshot(step, *_split_engine(objects), final=final or stopping, stopping=stopping)
         if stopping and not final:
@@ -119,7 +119,7 @@ class _Checkpointer:
     def _write_snapshot(
         self, step: int, engine: Engine | None, others: Sequence[Stateful], *, final: bool, stopping: bool
     ) -> None:
-        if engine is not None and not self._writer.all(finite(engine)):
+        if engine is not None and not self._writer.all_ranks_agree(is_state_finite(engine)):
             raise TrainerError(f"step {step}: parameters or optimizer moments are not finite; no checkpoint was saved")
         if reservation := self._writer.reserve(step, final=final, stopping=stopping):
             self._writer.write(reservation, step, self._build_snapshot(step, engine, others))
@@ -127,9 +127,9 @@ class _Checkpointer:
     def _build_snapshot(self, step: int, engine: Engine | None, others: Sequence[Stateful]) -> Snapshot:
         train = TrainState(step=step)
         if engine is not None:
-            base = snapshot(engine, train, self._device, run=None)
+            base = take_snapshot(engine, train, self._device, run=None)
         else:
-            generators, rng = random_generators(self._device)
+            generators, rng = capture_rng_state(self._device)
             digests = dict.fromkeys(PARTITIONED, 0)
             base = Snapshot(
                 generators, {"train": msgspec.to_builtins(train), "layout": [], "rng": rng, "digests": digests}
@@ -159,11 +159,11 @@ class _Checkpointer:
         if engine is not None:
             engine_specs = {name: spec for name, spec in shard.specs.items() if name != USER_STATE_TENSOR}
             with engine.release_persistent_parameters():
-                restore(replace(shard, specs=engine_specs), engine, self._device, run=None)
+                restore_snapshot(replace(shard, specs=engine_specs), engine, self._device, run=None)
             for group, settings in zip(engine.param_groups, saved["param_groups"], strict=True):
                 group.update(settings)
         elif shard.state["rng"]:  # Resharding discards the per-rank generator state.
-            restore_random_generators(shard, self._device)
+            restore_rng_state(shard, self._device)
         for stateful, state in zip(others, saved["state_dicts"], strict=True):
             stateful.load_state_dict(state)
 

@@ -21,14 +21,14 @@ from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, Trainin
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.__main__ import main as train
 from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 from ciuic_trainer.train.engine_builder import BETAS, EPSILON
-from ciuic_trainer.train.engine_builder import settings as engine_settings
-from ciuic_trainer.train.model.build import transformers_config
-from ciuic_trainer.train.model.document_mask import positions
+from ciuic_trainer.train.engine_builder import build_deepspeed_config as engine_settings
+from ciuic_trainer.train.model.build import build_transformers_config
+from ciuic_trainer.train.model.document_mask import compute_position_ids
 from tests.benchmarks import corpus
 
 ENDLESS = 10**6
@@ -75,15 +75,15 @@ class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         source = LocalFiles(Path(training.data.path))
         self._end_token = source.manifest.end_token
         self._split = TokenSplit([source], Split.TRAIN, training.get_sequence_length())
-        self._order = sample_order(self._split.sizes, training.seed, Mixture())
+        self._order = build_sample_order(self._split.sizes, training.seed, Mixture())
 
     def __len__(self) -> int:
         return ENDLESS
 
     def __getitem__(self, place: int) -> dict[str, torch.Tensor]:
-        tokens = torch.from_numpy(batch(self._split, self._order, place, 1))
+        tokens = torch.from_numpy(read_batch(self._split, self._order, place, 1))
         inputs, targets = tokens[:, :-1], tokens[0, 1:]
-        places = positions(inputs, self._end_token)  # our trainer keeps documents apart
+        places = compute_position_ids(inputs, self._end_token)  # our trainer keeps documents apart
         return {"input_ids": inputs[0], "position_ids": places[0], "labels": targets, "shift_labels": targets}
 
 
@@ -102,7 +102,7 @@ def prepare(file: Path) -> None:
     training = Training.model_validate(fields)
     torch.manual_seed(0)
     sizes = training.model.model_copy(update={"pretrained": None})
-    config = transformers_config(sizes, training.get_sequence_length())
+    config = build_transformers_config(sizes, training.get_sequence_length())
     AutoModelForCausalLM.from_config(config).save_pretrained(folder / "weights")
     file.write_text(json.dumps(training.to_json()))
 

@@ -101,6 +101,6 @@ def print_bytes_read() -> None:
 
         return counting
 
-    for kind in (files.FolderFiles, files.StoreFiles):
+    for kind in (files.LocalWeightFiles, files.RemoteWeightFiles):
         kind.read = counted(kind.read)
     after_build(lambda _engine: print("\nREAD", sum(sizes), flush=True))

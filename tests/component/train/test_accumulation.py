@@ -29,16 +29,16 @@ def compare_with_one_process() -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
-    from ciuic_trainer.train.data.dataset import batch
+    from ciuic_trainer.train.data.dataset import read_batch
     from ciuic_trainer.train.data.sampler import SampleOrder
-    from ciuic_trainer.train.model.build import build_model, routers, token_losses
-    from ciuic_trainer.train.model.document_mask import separate
-    from ciuic_trainer.train.model.moe_balance import imbalance
-    from ciuic_trainer.train.step import Judge, Stepper, StepResult
+    from ciuic_trainer.train.model.build import build_model, compute_loss_sum, find_biased_routers
+    from ciuic_trainer.train.model.document_mask import isolate_documents
+    from ciuic_trainer.train.model.moe_balance import compute_balance_loss
+    from ciuic_trainer.train.step import StepClassifier, Stepper, StepResult
 
-    original = Stepper.make
+    original = Stepper.run_step
 
-    def make(self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, judge: Judge) -> StepResult:
+    def make(self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, judge: StepClassifier) -> StepResult:
         update = self.engine.wrapped.step
 
         def compared() -> None:
@@ -48,18 +48,18 @@ def compare_with_one_process() -> None:
             if self.env.rank == 0:
                 single = build_model(self.engine.module.config)
                 single.gradient_checkpointing_disable()
-                separate(single, END_TOKEN)
+                isolate_documents(single, END_TOKEN)
                 single.load_state_dict(weights | dict(self.engine.module.named_buffers()), strict=False)
-                rows = batch(self.samples, order, cursor, self.samples_per_step(micro_steps))
+                rows = read_batch(self.samples, order, cursor, self.samples_per_step(micro_steps))
                 tokens = torch.from_numpy(rows)
                 imbalances: list[torch.Tensor] = []
-                for router in routers(single).values():
+                for router in find_biased_routers(single).values():
                     router.register_forward_hook(
                         lambda router, _, outputs: imbalances.append(
-                            imbalance(router, outputs[0], outputs[2], len(tokens)) / len(tokens)
+                            compute_balance_loss(router, outputs[0], outputs[2], len(tokens)) / len(tokens)
                         )
                     )
-                loss: Any = token_losses(single, tokens) / tokens[:, 1:].numel()
+                loss: Any = compute_loss_sum(single, tokens) / tokens[:, 1:].numel()
                 (loss + BALANCE_FACTOR * sum(imbalances)).backward()
                 theirs = {name: parameter.grad for name, parameter in single.named_parameters()}
                 largest = max(float(gradient.abs().max()) for gradient in theirs.values())
@@ -73,7 +73,7 @@ def compare_with_one_process() -> None:
         finally:
             self.engine.wrapped.step = update
 
-    Stepper.make = make  # type: ignore[method-assign]
+    Stepper.run_step = make  # type: ignore[method-assign]
 
 
 def test_gradients_are_those_of_one_process(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
@@ -137,9 +137,9 @@ def read_loads(first_step: int) -> None:
             pass
 
         def take(self) -> Any:
-            return loop.Load(*LOADS[step]) if (step := next(steps)) in LOADS else None
+            return loop.GpuLoad(*LOADS[step]) if (step := next(steps)) in LOADS else None
 
-    loop.LoadWatch = Played
+    loop.LoadMonitor = Played
 
 
 def test_all_ranks_follow_what_rank_0_reads_and_a_resumed_job_goes_on_with_it(

@@ -12,15 +12,15 @@ import pytest
 
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
-from tests.support.workloads.injections import DRIFTING_BUFFER, at_steps
+from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 
 pytestmark = pytest.mark.component
 
 
 def sentences(*cases: dict[str, list[int]]) -> list[str | None]:
-    from ciuic_trainer.train.checkpoints.consistency import disagreement
+    from ciuic_trainer.train.checkpoints.consistency import describe_mismatch
 
-    return [disagreement(case) for case in cases]
+    return [describe_mismatch(case) for case in cases]
 
 
 def test_the_minority_is_named(context: ForkServerContext) -> None:
@@ -42,7 +42,7 @@ def test_a_rank_that_drifts_ends_the_attempt_before_its_checkpoint(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, training(data, steps=9), memory_every=4) as running:
-        attempt = running.start(1, patch=partial(at_steps, {3: "buffer"}))
+        attempt = running.start(1, patch=partial(inject_at_steps, {3: "buffer"}))
         assert attempt.wait() == (1, 1), attempt.outputs()
         for rank in (0, 1):
             assert f"step 4: rank 1 of 2 has another buffer.{DRIFTING_BUFFER} than rank 0" in attempt.output(rank)

@@ -12,15 +12,15 @@ pytestmark = pytest.mark.component
 
 def noted() -> list[int | None]:
     from ciuic_api.wire.lineage import CheckpointId
-    from ciuic_trainer.train.checkpoints.manager import note_best
+    from ciuic_trainer.train.checkpoints.manager import update_best_checkpoint
     from ciuic_trainer.train.checkpoints.state import TrainState
 
     train = TrainState()
     found = []
     evaluations = ((5, None, None), (7, 7, math.nan), (10, 10, 3.0), (15, 10, 3.0), (20, 20, 2.0), (30, 30, 2.5))
     for step, evaluated_at, loss in evaluations:
-        train.step, train.evaluated_at, train.eval_loss = step, evaluated_at, loss
-        note_best(train, CheckpointId(step, 1))
+        train.step, train.last_eval_step, train.eval_loss = step, evaluated_at, loss
+        update_best_checkpoint(train, CheckpointId(step, 1))
         found.append(train.best_checkpoint.step if train.best_checkpoint else None)
     return found
 

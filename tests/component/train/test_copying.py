@@ -32,14 +32,14 @@ class Rank:
         import torch
         import torch.distributed
 
-        from ciuic_trainer.train.checkpoints.async_writer import Copying
+        from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
         from ciuic_trainer.train.checkpoints.state import Snapshot
 
         torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
         env = alone(folder)
         self.weights = torch.zeros(ELEMENTS)
         self.state = Snapshot({"weights": self.weights}, {})
-        self.copying = Copying(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
+        self.copying = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
         self.copying.prepare(self.state)
 
     def step(self, number: int, *, final: bool = False) -> None:
@@ -109,7 +109,7 @@ def test_what_goes_wrong_is_raised_at_the_next_copy(context: ForkServerContext, 
 
 
 def leaves(folder: Path) -> None:
-    from ciuic_trainer.train.__main__ import leave
+    from ciuic_trainer.train.__main__ import exit_immediately
 
     rank, leaving = Rank(folder), threading.Event()
     atexit.register(leaving.set)
@@ -120,7 +120,7 @@ def leaves(folder: Path) -> None:
 
     before_each_checksum(take_longer_than_leaving)
     rank.step(1)
-    leave(0)
+    exit_immediately(0)
 
 
 def is_killed(folder: Path) -> None:

@@ -19,7 +19,7 @@ from tests.component.train.patches import with_fp8, with_fp16
 from tests.component.train.test_training import training
 from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 from tests.support.processes.ranks import Attempt, call, job
-from tests.support.workloads.injections import POISONED_PARAMETER, at_steps, print_clipped_norms
+from tests.support.workloads.injections import POISONED_PARAMETER, inject_at_steps, print_clipped_norms
 
 pytestmark = pytest.mark.component
 
@@ -165,12 +165,12 @@ def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
     from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.engine_builder import settings
+    from ciuic_trainer.train.engine_builder import build_deepspeed_config
 
     fields = Training.model_validate(
         {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
     ).with_deepspeed_overrides()
-    handed = settings(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
+    handed = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
     assert not handed["bf16"]["enabled"]
     found = DeepSpeedFP16Config(**handed["fp16"])
     assert found.enabled
@@ -267,7 +267,7 @@ def test_overflows_that_no_lower_scale_ends_are_bad_steps(
     fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
     faults = dict.fromkeys(range(3, STEPS + 1), "gradient")
     with job(context, tmp_path, fields, patch=with_fp16) as running:
-        attempt = running.start(1, patch=partial(with_fp16, partial(at_steps, faults)))
+        attempt = running.start(1, patch=partial(with_fp16, partial(inject_at_steps, faults)))
         assert attempt.wait() == (1, 1), attempt.outputs()
     bad = [(record["step"], record["verdict"]) for record in attempt.records("guard")]
     first = 3 if "loss_scale" in scale else 4

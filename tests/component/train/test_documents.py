@@ -24,15 +24,15 @@ def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
     import torch
     from torch.nn.functional import cross_entropy
 
-    from ciuic_trainer.train.model.build import build_model, transformers_config
-    from ciuic_trainer.train.model.document_mask import separate
+    from ciuic_trainer.train.model.build import build_model, build_transformers_config
+    from ciuic_trainer.train.model.document_mask import isolate_documents
 
     torch.manual_seed(1)
-    model = build_model(transformers_config(Model(scoring_func=scoring_func), 64))
+    model = build_model(build_transformers_config(Model(scoring_func=scoring_func), 64))
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.2)
     if separated:
-        separate(model, END)
+        isolate_documents(model, END)
     tokens = torch.tensor([neighbour + DOCUMENT for neighbour in NEIGHBOURS])
     with torch.no_grad():
         logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
@@ -57,9 +57,11 @@ def test_without_boundaries_they_would(context: ForkServerContext) -> None:
 def places() -> list[list[int]]:
     import torch
 
-    from ciuic_trainer.train.model.document_mask import positions
+    from ciuic_trainer.train.model.document_mask import compute_position_ids
 
-    return positions(torch.tensor([[4, 4, END, 4, END, END, 4, 4], [END, 4, 4, 4, 4, 4, 4, END]]), END).tolist()
+    return compute_position_ids(
+        torch.tensor([[4, 4, END, 4, END, END, 4, 4], [END, 4, 4, 4, 4, 4, 4, END]]), END
+    ).tolist()
 
 
 def test_positions_start_anew(context: ForkServerContext) -> None:

@@ -12,8 +12,13 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkR
 
 from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train.model.build import build_model, routers, token_losses, transformers_config
-from ciuic_trainer.train.model.moe_balance import ExpertBalance, imbalance
+from ciuic_trainer.train.model.build import (
+    build_model,
+    build_transformers_config,
+    compute_loss_sum,
+    find_biased_routers,
+)
+from ciuic_trainer.train.model.moe_balance import ExpertBalance, compute_balance_loss
 
 pytestmark = pytest.mark.component
 
@@ -23,7 +28,7 @@ SAMPLES, TOKENS, EXPERTS, CHOSEN = 3, 16, 8, 2
 def router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
     """One that prefers the first experts, and what it is asked."""
     torch.manual_seed(0)
-    config = transformers_config(Model(scoring_func=scoring_func), TOKENS)
+    config = build_transformers_config(Model(scoring_func=scoring_func), TOKENS)
     made = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
     hidden = torch.randn(SAMPLES * TOKENS, config.hidden_size) + 1
     torch.nn.init.normal_(made.weight, std=0.05)
@@ -81,7 +86,7 @@ def test_it_is_the_loss_of_the_paper(
 ) -> None:
     made, hidden = router(scoring_func)
     logits, _, chosen = made(hidden)
-    ours = imbalance(made, logits, chosen, SAMPLES, holders)
+    ours = compute_balance_loss(made, logits, chosen, SAMPLES, holders)
     theirs = sum((paper(*one) for one in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(()))
     torch.testing.assert_close(ours, theirs, rtol=1e-6, atol=0)
     gradients = [torch.autograd.grad(loss, made.weight, retain_graph=True)[0] for loss in (ours, theirs)]
@@ -100,7 +105,7 @@ def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
         logits, _, chosen = made(hidden)
         busiest.append(int(torch.bincount(chosen.flatten()).max()) * EXPERTS / chosen.numel())
         optimizer.zero_grad()
-        loss: Any = imbalance(made, logits, chosen, SAMPLES) / SAMPLES
+        loss: Any = compute_balance_loss(made, logits, chosen, SAMPLES) / SAMPLES
         loss.backward()
         optimizer.step()
     assert busiest[0] > 2 and busiest[-1] < 1.5, busiest
@@ -112,13 +117,13 @@ def test_other_models_have_a_balance_loss_of_their_own() -> None:
     asked = {"output_router_logits": True, "router_aux_loss_coef": 0.5}
     config = {"model_type": "qwen3_moe", **sizes, **experts, **asked}
     training = Training.model_validate({"steps": 1, "model": {"config": config, "parameters": 99999}})
-    model = build_model(transformers_config(training.model, TOKENS))
+    model = build_model(build_transformers_config(training.model, TOKENS))
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.1)
     balance = ExpertBalance(model, training, torch.device("cpu"))
     tokens = torch.randint(64, (SAMPLES, TOKENS + 1))
     with balance.forward():
-        language = token_losses(model, tokens)
+        language = compute_loss_sum(model, tokens)
     theirs = model(input_ids=tokens[:, :-1], labels=tokens[:, :-1], shift_labels=tokens[:, 1:].contiguous()).loss
     ours = (language + balance.take_loss()) / (SAMPLES * TOKENS)
     assert ours.item() == pytest.approx(theirs.item(), rel=1e-5) and ours > language / (SAMPLES * TOKENS) + 0.1
@@ -147,12 +152,12 @@ def alone(tmp_path: Path) -> Iterator[None]:
 def test_the_bias_moves_by_choices_that_are_counted_once(recomputed: bool) -> None:
     torch.manual_seed(0)
     training = Training(steps=1)
-    model = build_model(transformers_config(training.model, TOKENS))
+    model = build_model(build_transformers_config(training.model, TOKENS))
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.1)
     if not recomputed:
         model.gradient_checkpointing_disable()
-    name, asked = next(iter(routers(model).items()))
+    name, asked = next(iter(find_biased_routers(model).items()))
     runs: list[torch.Tensor] = []
     asked.register_forward_hook(lambda _router, _inputs, outputs: runs.append(outputs[2].flatten()))
     balance = ExpertBalance(model, training, torch.device("cpu"))
@@ -163,17 +168,17 @@ def test_the_bias_moves_by_choices_that_are_counted_once(recomputed: bool) -> No
         for _ in range(2):
             runs.clear()
             with balance.forward():
-                loss: Any = token_losses(model, torch.randint(1024, (SAMPLES, TOKENS + 1)))
+                loss: Any = compute_loss_sum(model, torch.randint(1024, (SAMPLES, TOKENS + 1)))
             chosen += torch.bincount(runs[0], minlength=EXPERTS)
             loss.backward()
             assert len(runs) == 1 + recomputed, "else this would show nothing"
-        balance.load()
+        balance.reduce_load()
         return chosen
 
     for applied in (True, False):
         before, chosen = asked.e_score_correction_bias.clone(), step()
         assert int(chosen.sum()) == 2 * SAMPLES * TOKENS * CHOSEN
-        assert balance.tokens()[name] == chosen.tolist()
+        assert balance.token_counts()[name] == chosen.tolist()
         balance.update(applied=applied)
         moved = asked.e_score_correction_bias - before
         more_than_its_share = torch.sign(chosen - chosen.float().mean())

@@ -17,7 +17,7 @@ from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.commands.consolidate import NamedTensor, Weights, _split_experts
 from ciuic_trainer.commands.export import read_model
 from ciuic_trainer.commands.hf_writer import INDEX, has_separate_experts, write_config, write_weights
-from ciuic_trainer.train.model.build import transformers_config
+from ciuic_trainer.train.model.build import build_transformers_config
 from tests.support.shards import BIAS, DOWN, EXPERTS, GATE_UP, NORM, SHAPES, shard, whole
 
 pytestmark = pytest.mark.component
@@ -50,7 +50,7 @@ def test_experts_are_written_as_transformers_finds_them(tmp_path: Path, model_ty
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
     model = Model.model_validate({"config": fields, "parameters": 9999})
     assert has_separate_experts(model) is single
-    built = AutoModelForCausalLM.from_config(transformers_config(model, 16))
+    built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16))
     tensors = [
         one
         for name, value in built.state_dict().items()
@@ -108,11 +108,11 @@ def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path:
     }
     model = {"config": config, "parameters": 99999, "pretrained": str(tmp_path)}
     training = Training.model_validate({"steps": 9, "sequenceLength": 32, "model": model})
-    transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
+    build_transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
     manifest = Manifest(
         checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=build_compatibility_key(training), shards=()
     )
-    assert transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
+    assert build_transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 
 def test_vllm_is_told_how_experts_are_chosen(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from tests.component.train.test_training import bring
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import Gateway
-from tests.support.workloads.injections import print_places
+from tests.support.workloads.injections import print_cursors
 
 pytestmark = pytest.mark.component
 
@@ -43,7 +43,7 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
             store, PREFIX, world_size=world_size, compatibility_key=build_compatibility_key(running.training)
         )
         pod_tier.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
-        attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_places, {}))
+        attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_cursors, {}))
         assert attempt.wait() == (0,) * world_size, attempt.outputs()
     assert attempt.records("start")[0]["step"] == CHECKPOINT.step
     assert [int(cursor) for cursor in re.findall(r"^PLACE (\d+)$", attempt.output(0), re.MULTILINE)] == NEXT_CURSORS

@@ -14,13 +14,13 @@ def decays() -> dict[str, float]:
     """By parameter, of a layer with a norm."""
     import torch
 
-    from ciuic_trainer.train.optim.param_groups import parameter_groups
+    from ciuic_trainer.train.optim.param_groups import build_parameter_groups
 
     model = torch.nn.ModuleDict({"linear": torch.nn.Linear(4, 4), "norm": torch.nn.LayerNorm(4)})
     for parameter in model.parameters():
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     names = {id(parameter): name for name, parameter in model.named_parameters()}
-    groups = parameter_groups(model, Training.model_validate({"steps": 1, "weightDecay": 0.25}))
+    groups = build_parameter_groups(model, Training.model_validate({"steps": 1, "weightDecay": 0.25}))
     return {names[id(parameter)]: group["weight_decay"] for group in groups for parameter in group["params"]}
 
 
@@ -32,7 +32,7 @@ def warmups() -> dict[str, float]:
     """By parameter, of a model of three layers."""
     import torch
 
-    from ciuic_trainer.train.optim.param_groups import parameter_groups
+    from ciuic_trainer.train.optim.param_groups import build_parameter_groups
 
     names = ("embedding.weight", "layers.0.norm", "layers.1.norm", "layers.2.norm", "head.weight")
     model = torch.nn.Module()
@@ -48,7 +48,7 @@ def warmups() -> dict[str, float]:
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     rate = {"warmupSteps": 30, "warmup": "LayerWise"}
     found = {id(parameter): name for name, parameter in model.named_parameters()}
-    groups = parameter_groups(model, Training.model_validate({"steps": 99, "learningRate": rate}))
+    groups = build_parameter_groups(model, Training.model_validate({"steps": 99, "learningRate": rate}))
     return {found[id(parameter)]: group["warmup"] for group in groups for parameter in group["params"]}
 
 
@@ -58,7 +58,7 @@ def test_layers_warm_up_for_longer_the_later_they_are(context: ForkServerContext
 
 
 def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
-    from ciuic_trainer.train.optim.param_groups import layers_of
+    from ciuic_trainer.train.optim.param_groups import assign_layers
 
     paths = [
         "transformer.wte.weight",
@@ -66,4 +66,4 @@ def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
         "transformer.h.2.mlp.experts.7.up",
         "lm_head.weight",
     ]
-    assert list(layers_of(paths, 3).values()) == [1, 1, 3, 3]
+    assert list(assign_layers(paths, 3).values()) == [1, 1, 3, 3]

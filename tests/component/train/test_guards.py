@@ -18,19 +18,19 @@ from ciuic_trainer.ipc import messages
 from ciuic_trainer.ipc.progress import ProgressReader
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.workloads.injections import (
     POISONED_MODULE,
     POISONED_PARAMETER,
-    at_steps,
-    compute_wrong,
-    judged_at_once,
+    inject_at_steps,
+    inject_without_tolerance,
     poison_before_saving,
     poison_sample,
     print_clipped_norms,
-    print_places,
+    print_cursors,
+    simulate_faulty_device,
 )
 
 pytestmark = pytest.mark.component
@@ -92,7 +92,7 @@ def guard_records(attempt: Attempt) -> list[dict[str, Any]]:
 def poisoned(
     context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt, list[int], list[messages.RankMessage]]]:
-    order = sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
+    order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
     per_step = MICRO_BATCH * ACCUMULATION * WORLD_SIZE
     first = (BAD_STEP - 1) * per_step + (BAD_MICRO_STEP * WORLD_SIZE + BAD_RANK) * MICRO_BATCH
     samples = [order.sample(first + number) for number in range(MICRO_BATCH)]
@@ -146,7 +146,7 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
         guards={"spikeSigma": 6, "spikeWindowSteps": 8},
     )
     with job(context, tmp_path, fields, memory_every=11) as running:
-        attempt = running.start(1, patch=partial(at_steps, faults))
+        attempt = running.start(1, patch=partial(inject_at_steps, faults))
         assert attempt.wait() == (1, 1), attempt.outputs()
         found = guard_records(attempt)
         wanted = [(3, "GradientNotFinite"), (8, "GradientSpike")]
@@ -161,7 +161,7 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
         assert max(attempt.losses()) == 15, "the third in a row ends it"
 
         later = {step - 11: fault for step, fault in faults.items() if step > 11}
-        resumed = running.start(2, restore=CheckpointId(11, 1), patch=partial(at_steps, later))
+        resumed = running.start(2, restore=CheckpointId(11, 1), patch=partial(inject_at_steps, later))
         assert resumed.wait() == (1, 1), resumed.outputs()
         assert guard_records(resumed) == [record | {"attempt": 2} for record in found if record["step"] > 11]
         for name in ("loss", "learning_rate"):
@@ -176,7 +176,7 @@ def test_a_loss_that_stays_higher_is_the_models_fault_or_the_datas(
     """Samples from before tell: the job would go back for every change of its data."""
     fields = training(data, steps=9, guards={"spikeSigma": 6, "spikeWindowSteps": 8})
     with job(context, tmp_path, fields) as running:
-        attempt = running.start(1, patch=partial(judged_at_once, faults))
+        attempt = running.start(1, patch=partial(inject_without_tolerance, faults))
         assert attempt.wait() == codes, attempt.outputs()
     assert [(record["step"], record["verdict"]) for record in guard_records(attempt)] == [(7, "LossSpike")]
     assert ("the data have changed and not the model" in attempt.output(0)) is (codes == (0, 0))
@@ -194,7 +194,7 @@ def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
     """The update of step 3 is the newest that can have done it. The next attempt leaves out steps 3 and 4 of the first one,
     and so does whoever restores its checkpoint, without being told."""
     with job(context, tmp_path, training(data, steps=9), memory_every=2) as running:
-        attempt = running.start(1, patch=partial(print_places, {4: "weight"}))
+        attempt = running.start(1, patch=partial(print_cursors, {4: "weight"}))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
         received = all_of(receiver)
@@ -205,11 +205,11 @@ def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
         skip = Skip(first=32, end=64, rate_factor=0.5)
         assert [(one.to_step, one.skip) for one in asked] == [(2, skip)] * WORLD_SIZE
 
-        again = running.start(2, restore=CheckpointId(2, 1), patch=partial(print_places, {}), skips=(skip,))
+        again = running.start(2, restore=CheckpointId(2, 1), patch=partial(print_cursors, {}), skips=(skip,))
         assert again.wait() == (0, 0), again.outputs()
         assert (places(attempt), places(again)) == ([0, 16, 32, 48], [64 + 16 * n for n in range(7)])
         rates = [record["learning_rate"] for a in (attempt, again) for record in a.records("step")]
-        later = running.start(3, restore=CheckpointId(6, 2), patch=partial(print_places, {}))
+        later = running.start(3, restore=CheckpointId(6, 2), patch=partial(print_cursors, {}))
         assert later.wait() == (0, 0), later.outputs()
         assert places(later) == places(again)[4:]
         assert later.losses() == {step: loss for step, loss in again.losses().items() if step > 6}
@@ -218,9 +218,9 @@ def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
 
 def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Nothing is asked for but the end: going back would bring other bad samples."""
-    order = sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
+    order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
     with job(context, tmp_path, training(data, steps=9)) as running:
-        attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), blacklist_limit=MICRO_BATCH - 1))
+        attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), exclusion_limit=MICRO_BATCH - 1))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
         asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackRequested)]
@@ -231,7 +231,7 @@ def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path
 def test_a_rank_that_always_computes_wrong_ends_itself(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """So that it is named, and its node avoided; good samples would be thrown away until the job ends."""
     with job(context, tmp_path, training(data, steps=9)) as running:
-        attempt = running.start(1, patch=partial(compute_wrong, 1))
+        attempt = running.start(1, patch=partial(simulate_faulty_device, 1))
         assert attempt.wait() == (1, 1), attempt.outputs()
     said = "step 5: for 5 steps this rank alone has had losses that are not finite: its device computes wrong"
     assert said in attempt.output(1) and said not in attempt.output(0)
@@ -239,7 +239,7 @@ def test_a_rank_that_always_computes_wrong_ends_itself(context: ForkServerContex
 
 def test_moments_that_chaos_takes_away_end_the_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, steps=9)) as running:
-        attempt = running.start(1, patch=partial(at_steps, {3: "moment"}))
+        attempt = running.start(1, patch=partial(inject_at_steps, {3: "moment"}))
         assert attempt.wait() == (1, 1), attempt.outputs()
     assert "are not finite" in attempt.output(1)
 

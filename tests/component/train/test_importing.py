@@ -28,15 +28,15 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 def save_with_deepspeed(folder: Path) -> None:
     """Beside each checkpoint of the trainer. In the rank's process."""
-    from ciuic_trainer.train.checkpoints.manager import Checkpoints
+    from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 
-    original = Checkpoints.save
+    original = CheckpointManager.save
 
-    def save(self: Checkpoints, *arguments: object, **options: object) -> None:
+    def save(self: CheckpointManager, *arguments: object, **options: object) -> None:
         original(self, *arguments, **options)  # type: ignore[arg-type]
         self._engine.wrapped.save_checkpoint(str(folder))
 
-    Checkpoints.save = save  # type: ignore[method-assign]
+    CheckpointManager.save = save  # type: ignore[method-assign]
 
 
 def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
@@ -45,9 +45,9 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
 
-    from ciuic_trainer.train.checkpoints.manager import Checkpoints
+    from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 
-    def train(self: Checkpoints, *_: object, **__: object) -> None:
+    def train(self: CheckpointManager, *_: object, **__: object) -> None:
         ours = self._engine.wrapped.module
         model = type(ours)(ours.config)
         sizes = {"train_micro_batch_size_per_gpu": 1, "gradient_clipping": 1.0}
@@ -73,7 +73,7 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
         if os.environ["RANK"] == "0":
             torch.save(whole, folder / "whole.pt")
 
-    Checkpoints.save = train  # type: ignore[method-assign]
+    CheckpointManager.save = train  # type: ignore[method-assign]
 
 
 def differing(folder: Path, shards: list[bytes]) -> list[str]:

@@ -27,7 +27,7 @@ FAULTS: tuple[tuple[str, Any, str], ...] = (
 def spoil_one_after_the_other() -> None:
     """REFUSED with what is said of each fault. The last one stays."""
     engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
-    initialise = engine.initialise
+    initialise = engine.initialize_weights
 
     def spoiled(model: Any, seed: int, *, lasting: bool) -> None:
         import torch.distributed
@@ -39,11 +39,11 @@ def spoil_one_after_the_other() -> None:
             if torch.distributed.get_rank() == 1:
                 spoil(model.get_parameter(name).ds_tensor.data)
             try:
-                engine.check(model, torch.device("cpu"), torch.float32)
+                engine.verify_initialization(model, torch.device("cpu"), torch.float32)
             except TrainerError as error:
                 print(f"\nREFUSED {error}", flush=True)
 
-    engine.initialise = spoiled
+    engine.initialize_weights = spoiled
 
 
 def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from ciuic_trainer.ipc.progress import ProgressReader
 from tests.support.processes.ranks import Job, job
-from tests.support.workloads.injections import at_steps
+from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
 
@@ -41,7 +41,7 @@ def read_by_an_upload(running: Job, rank: int) -> Iterator[None]:
 def test_it_waits_longer_than_a_stop_may_take(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     training = {"steps": STEPS, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
     with job(context, tmp_path, training, checkpoint_every=STEPS) as running:
-        attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(at_steps, {4: "stop"}))
+        attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(inject_at_steps, {4: "stop"}))
         attempt.stand_still()
         with read_by_an_upload(running, rank=0):
             attempt.send(0, signal.SIGCONT)
@@ -63,7 +63,7 @@ def test_a_stop_evaluates_afterwards(context: ForkServerContext, data: Path, tmp
     """Who asks for it gives the ranks some seconds, and a large held-out part takes longer."""
     training = {"steps": 8, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 4}}
     with job(context, tmp_path, training, checkpoint_every=100) as running:
-        stopped = running.start(1, patch=partial(at_steps, {4: "stop"}))
+        stopped = running.start(1, patch=partial(inject_at_steps, {4: "stop"}))
         stopped.stand_still()
         stopped.send(0, signal.SIGTERM)
         stopped.send(0, signal.SIGCONT)

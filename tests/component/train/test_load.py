@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.training.accumulation import LoadQueries
-from ciuic_trainer.train.optim.dynamic_accumulation import LoadState, LoadWatch, after
+from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState, LoadMonitor, update_accumulation
 from localcluster import packages
 from localcluster.layout import Layout
 from tests.support.processes.api_server import free_ports
@@ -89,13 +89,13 @@ def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
 async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     devices, url = exporter
     said: list[str] = []
-    watch = LoadWatch(LoadQueries.model_validate(QUERIES | {"url": url}), said.append, pause_seconds=0.1)
-    state = LoadState()
+    watch = LoadMonitor(LoadQueries.model_validate(QUERIES | {"url": url}), said.append, poll_seconds=0.1)
+    state = AccumulationState()
 
     def follows(factor: float) -> bool:
         nonlocal state
         if (load := watch.take()) is not None:
-            state = after(state, load)
+            state = update_accumulation(state, load)
         return state.factor == factor
 
     while len(devices.plays) > 1:
@@ -111,6 +111,6 @@ async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
 async def test_no_answer_and_no_number_are_said_once(exporter: tuple[Exporter, str]) -> None:
     said: list[str] = []
     queries = {"url": exporter[1], "utilization": "DCGM_FI_DEV_GPU_UTIL", "freeMemory": "vector(50)"}
-    watch = LoadWatch(LoadQueries.model_validate(queries), said.append, pause_seconds=0.05)
+    watch = LoadMonitor(LoadQueries.model_validate(queries), said.append, poll_seconds=0.05)
     await eventually("two GPUs are two answers", lambda: ".0], not one number" in "".join(said))
     assert watch.take() is None and all(one != other for one, other in pairwise(said))

@@ -21,7 +21,7 @@ SLOWER = 100.0
 
 
 def slow_down_rank_1() -> None:
-    own_work: Any = importlib.import_module("ciuic_trainer.train.metrics.compute_timer").OwnWork
+    own_work: Any = importlib.import_module("ciuic_trainer.train.metrics.compute_timer").ComputeTimer
     seconds = own_work.seconds
     if os.environ["RANK"] == "1":
         own_work.seconds = lambda self: SLOWER * seconds(self)

@@ -63,11 +63,11 @@ def save(folder: Path, fields: dict[str, Any]) -> None:
     from transformers import AutoModelForCausalLM
 
     from ciuic_api.training.model import Model
-    from ciuic_trainer.train.model.build import routers, transformers_config
+    from ciuic_trainer.train.model.build import build_transformers_config, find_biased_routers
 
-    model = AutoModelForCausalLM.from_config(transformers_config(Model.model_validate(fields), 64))
+    model = AutoModelForCausalLM.from_config(build_transformers_config(Model.model_validate(fields), 64))
     if not fields:
-        for router in routers(model).values():
+        for router in find_biased_routers(model).values():
             torch.nn.init.normal_(router.e_score_correction_bias)
     whole = fields is not MODELS["gpt2"]  # which is published without its head
     (model if whole else model.base_model).save_pretrained(folder, max_shard_size="200KB")

@@ -68,7 +68,7 @@ def print_kept_weights() -> None:
     The first steps compute the experts in each way; the last one without recomputing layers, to see that this is seen.
     """
     step: Any = importlib.import_module("ciuic_trainer.train.step")
-    losses, steps = step.token_losses, [0]
+    losses, steps = step.compute_loss_sum, [0]
 
     def token_losses(engine: Any, tokens: Any) -> Any:
         import torch
@@ -95,7 +95,7 @@ def print_kept_weights() -> None:
         print("\nKEPT", kept / sum(size for _, size in seen.values()), flush=True)
         return loss
 
-    step.token_losses = token_losses
+    step.compute_loss_sum = token_losses
 
 
 def printed(attempt: Attempt, word: str) -> list[Any]:
@@ -130,7 +130,7 @@ def compiled_fp8() -> None:
     """FRAMES with what torch compiled, and how much of it worked, after the training."""
     with_fp8()
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
-    device.Device.is_compiled_for = property(lambda _: True)
+    device.Device.benefits_from_compile = property(lambda _: True)
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     train = loop.train
 
@@ -191,7 +191,7 @@ def layers_of_another_model(model_type: str, sizes: dict[str, Any]) -> list[tupl
 
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, vocab_size=256, **sizes))
-    compute_in_fp8(model, but=set(), sequence_length=64, emulate=True)
+    compute_in_fp8(model, exclude=set(), sequence_length=64, emulate=True)
     kinds = ("input", "weight", "grad_output")
     return [
         (name, *(str(getattr(module.config, f"cast_config_{kind}").target_dtype) for kind in kinds))

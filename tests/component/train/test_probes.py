@@ -20,9 +20,9 @@ pytestmark = pytest.mark.component
 def meets_itself(env: RankEnv) -> int:
     import torch.distributed
 
-    from ciuic_trainer.train.base.device import join, open_device
+    from ciuic_trainer.train.base.device import join_process_group, open_device
 
-    join(env, open_device(env, deterministic=False))
+    join_process_group(env, open_device(env, deterministic=False))
     return int(torch.distributed.get_world_size())
 
 
@@ -52,11 +52,11 @@ def expert_paths() -> list[str | None]:
     """For rows of 128 bytes, and for rows of 120, which grouped_mm refuses."""
     import torch
 
-    from ciuic_trainer.train.model.build import choose_expert_path, transformers_config
+    from ciuic_trainer.train.model.build import build_transformers_config, choose_expert_implementation
 
     def chosen(hidden_size: int) -> str | None:
-        config = transformers_config(Model(hidden_size=hidden_size), 64)
-        return choose_expert_path(config, torch.device("cpu"), torch.bfloat16)
+        config = build_transformers_config(Model(hidden_size=hidden_size), 64)
+        return choose_expert_implementation(config, torch.device("cpu"), torch.bfloat16)
 
     return [chosen(64), chosen(60)]
 
@@ -70,12 +70,12 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
     import torch
 
     from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.model.precision import choose
+    from ciuic_trainer.train.model.precision import choose_precision
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
     training = Training.model_validate({"steps": 1, "precision": precision}).with_deepspeed_overrides()
-    found = choose(training, Device(torch.device(kind, 0), module, ""))
-    return found.name, " ".join(found.remarks)
+    found = choose_precision(training, Device(torch.device(kind, 0), module, ""))
+    return found.name, " ".join(found.warnings)
 
 
 @pytest.mark.parametrize(
@@ -101,11 +101,11 @@ def test_the_precision_is_what_the_device_has(
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
     import torch
 
-    from ciuic_trainer.train.model.linear_precision import in_use
-    from ciuic_trainer.train.model.precision import Chosen
+    from ciuic_trainer.train.model.linear_precision import get_effective_precision
+    from ciuic_trainer.train.model.precision import PrecisionChoice
 
-    found = in_use(Chosen(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
-    return found.name, found.remarks
+    found = get_effective_precision(PrecisionChoice(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
+    return found.name, found.warnings
 
 
 def test_fp8_that_no_layer_is_large_enough_for_is_said(context: ForkServerContext) -> None:
@@ -118,8 +118,8 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     import torch
 
     from ciuic_trainer.train.base.device import Device
-    from ciuic_trainer.train.engine_builder import settings
-    from ciuic_trainer.train.model.precision import choose
+    from ciuic_trainer.train.engine_builder import build_deepspeed_config
+    from ciuic_trainer.train.model.precision import choose_precision
 
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: False
@@ -127,8 +127,8 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     training = Training.model_validate(
         {"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}
     ).with_deepspeed_overrides()
-    chosen = choose(training, device)
-    return chosen.name, settings(training, chosen.dtype, device)["fp16"]["enabled"], chosen.remarks
+    chosen = choose_precision(training, device)
+    return chosen.name, build_deepspeed_config(training, chosen.dtype, device)["fp16"]["enabled"], chosen.warnings
 
 
 def test_without_fp16_it_is_bf16_and_said(context: ForkServerContext) -> None:

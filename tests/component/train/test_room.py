@@ -22,7 +22,7 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     import torch
 
     from ciuic_trainer.system import cgroup_memory
-    from ciuic_trainer.train.base.device import Device, room
+    from ciuic_trainer.train.base.device import Device, measure_available_memory
 
     def look() -> cgroup_memory.MemoryStats:
         return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
@@ -30,7 +30,7 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
     env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
-    found = room(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
+    found = measure_available_memory(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
     assert found.device is None
     return found.host
 

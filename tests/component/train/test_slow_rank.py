@@ -13,10 +13,10 @@ import pytest
 
 from ciuic_operator.diagnosis.stragglers import SLOW
 from ciuic_trainer.ipc.progress import ProgressReader
-from ciuic_trainer.train.metrics.compute_timer import STEPS
+from ciuic_trainer.train.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
 from tests.support.waiting import until
-from tests.support.workloads.injections import at_steps
+from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
 
@@ -54,7 +54,7 @@ def test_its_own_work_takes_longer_and_that_of_its_peer_does_not(
 ) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1)
-        attempt.reach(STEPS)
+        attempt.reach(WINDOW_STEPS)
         before = work_seconds(attempt)
         assert min(before) > 0
         with slowed(attempt, 1):
@@ -75,5 +75,5 @@ def is_slower(attempt: Attempt, times: float) -> bool:
 
 def test_chaos_holds_a_rank_up_in_its_own_work(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
-        attempt = running.start(1, patch=partial(at_steps, {STEPS: "slow"}))
+        attempt = running.start(1, patch=partial(inject_at_steps, {WINDOW_STEPS: "slow"}))
         until(lambda: is_slower(attempt, 2 * SLOW))

@@ -23,7 +23,7 @@ from ciuic_trainer.ipc import messages
 from tests.component.train.test_guards import all_of
 from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.waiting import until
-from tests.support.workloads.injections import at_steps
+from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
 
@@ -144,7 +144,7 @@ def test_killed_stopped_and_resumed_it_makes_the_same_losses(
     clean: tuple[Job, Attempt], context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, training(data), memory_every=10, checkpoint_every=1000) as running:
-        held = partial(at_steps, {13: "stop"})
+        held = partial(inject_at_steps, {13: "stop"})
         killed = running.start(1, patch=held)
         killed.stand_still()
         until(lambda: running.held(1))
@@ -196,10 +196,10 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
 def rate_factor_without_adaptive() -> float:
     """Of a job that had been annealed before it was suspended."""
     from ciuic_trainer.train.checkpoints.state import TrainState
-    from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+    from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
     from ciuic_trainer.train.trainer import apply_spec_changes, compute_lr_factor
 
-    state, changed = TrainState(step=9, annealing=Annealing(factor=0.5)), Training(steps=99)
+    state, changed = TrainState(step=9, reduce_on_plateau=PlateauState(factor=0.5)), Training(steps=99)
     apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
     return compute_lr_factor(state, changed, changed.get_micro_steps())
 
@@ -235,9 +235,11 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
     from ciuic_trainer.train.trainer import apply_spec_changes
 
     state = TrainState(
-        consumed_samples=60, mixture=Mixture(weights=(2, 1), taken=(0, 0)), guard=GuardState(losses=(2.0, 2.1))
+        consumed_samples=60,
+        mixture=Mixture(weights=(2, 1), consumed_per_source=(0, 0)),
+        guard=GuardState(losses=(2.0, 2.1)),
     )
-    before = state.mixture.until(60)
+    before = state.mixture.consumed_before(60)
     sources = [{"path": "/data/a"}, {"path": "/data/b", "weight": 3}]
     apply_spec_changes(
         state,
@@ -246,7 +248,7 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
         samples_per_step=8,
         held_out_samples=4,
     )
-    return [before, state.mixture.until(60), state.mixture.until(72), (len(state.guard.losses),)]
+    return [before, state.mixture.consumed_before(60), state.mixture.consumed_before(72), (len(state.guard.losses),)]
 
 
 def test_sources_with_other_weights_go_on_where_they_were(context: ForkServerContext) -> None:

@@ -14,7 +14,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 
 from ciuic_api.training.model import Model, Preset
 from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.model.build import transformers_config
+from ciuic_trainer.train.model.build import build_transformers_config
 
 pytestmark = pytest.mark.component
 
@@ -28,7 +28,7 @@ LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nG
 def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, billions: float) -> None:
     model = Model(preset=preset)
     with torch.device("meta"):
-        built = AutoModelForCausalLM.from_config(transformers_config(model, 4096))
+        built = AutoModelForCausalLM.from_config(build_transformers_config(model, 4096))
     assert model.dimensions().parameters == sum(parameter.numel() for parameter in built.parameters())
     assert model.dimensions().parameters == pytest.approx(billions * 1e9, rel=0.01)
 
@@ -36,7 +36,7 @@ def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, bill
 def test_deepseek_v3_is_the_published_one() -> None:
     """transformers' own values are those of its config.json."""
     ours, published = (
-        transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict(),
+        build_transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict(),
         DeepseekV3Config().to_dict(),
     )
     unlike = {name for name in ours if ours[name] != published.get(name)}
@@ -47,7 +47,7 @@ def test_deepseek_v3_is_the_published_one() -> None:
 def test_operations_are_those_that_torch_counts(fields: dict[str, object]) -> None:
     samples, length = 2, 96
     model = Model.model_validate(fields)
-    config = transformers_config(model, length)
+    config = build_transformers_config(model, length)
     config._attn_implementation = config._experts_implementation = "eager"  # of which torch counts each product
     built = AutoModelForCausalLM.from_config(config)
     with FlopCounterMode(display=False) as counter:
@@ -63,7 +63,7 @@ def test_a_fraction_that_the_api_server_writes_without_one(model_type: str, name
     """0.0 comes as 0."""
     sizes = {"vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 1}
     model = Model.model_validate({"config": {"model_type": model_type, **sizes, name: 0}, "parameters": 9999})
-    assert isinstance(getattr(transformers_config(model, 64), name), float)
+    assert isinstance(getattr(build_transformers_config(model, 64), name), float)
 
 
 @pytest.mark.parametrize(
@@ -84,13 +84,13 @@ def test_a_fraction_that_the_api_server_writes_without_one(model_type: str, name
 def test_a_config_that_transformers_does_not_take_is_refused(config: dict[str, object], sentence: str) -> None:
     fields = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, **config}
     with pytest.raises(ConfigurationError, match=sentence):
-        transformers_config(Model.model_validate({"config": fields, "parameters": 9}), 64)
+        build_transformers_config(Model.model_validate({"config": fields, "parameters": 9}), 64)
 
 
 def test_a_model_without_positions_takes_samples_of_any_length() -> None:
     fields = {"model_type": "jamba", "vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1}
     model = Model.model_validate({"config": {**fields, "max_position_embeddings": 32}, "parameters": 9})
-    assert transformers_config(model, 64).max_position_embeddings == 32
+    assert build_transformers_config(model, 64).max_position_embeddings == 32
 
 
 def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
@@ -120,7 +120,7 @@ def override_pretrained(directory: Path, model_type: str, overrides: dict[str, A
     else:
         AutoConfig.for_model(**stored).save_pretrained(directory)
     model = Model.model_validate({"config": sizes | overrides, "parameters": 9, "pretrained": str(directory)})
-    return transformers_config(model, 64, directory)
+    return build_transformers_config(model, 64, directory)
 
 
 @pytest.mark.parametrize("legacy", [False, True])
@@ -168,7 +168,7 @@ def test_unusable_overrides_are_rejected_by_name(
 
 
 def test_routing_must_match_the_pretrained_model(tmp_path: Path) -> None:
-    transformers_config(Model.model_validate(LIKE_V2_LITE), 64).save_pretrained(tmp_path)
+    build_transformers_config(Model.model_validate(LIKE_V2_LITE), 64).save_pretrained(tmp_path)
     model = Model.model_validate(LIKE_V2_LITE | {"scoringFunc": "sigmoid", "pretrained": str(tmp_path)})
     with pytest.raises(ConfigurationError, match=r"training.model.scoringFunc is sigmoid, .* has deepseek_v2"):
-        transformers_config(model, 64, tmp_path)
+        build_transformers_config(model, 64, tmp_path)

@@ -12,7 +12,7 @@ from tests.component.train.test_deepspeed import LITTLE
 from tests.component.train.test_training import training
 from tests.support.builders import quiet
 from tests.support.processes.ranks import Job, job
-from tests.support.workloads.injections import dies_before_its_copy
+from tests.support.workloads.injections import kill_before_snapshot
 
 pytestmark = pytest.mark.component
 
@@ -30,10 +30,10 @@ def everywhere(running: Job) -> set[CheckpointId]:
 
 def test_every_restored_shard_is_of_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, **LITTLE | {"steps": STEP + 2}), memory_every=1) as running:
-        second = running.start(2, patch=partial(dies_before_its_copy, 1, STEP, 1.1))
+        second = running.start(2, patch=partial(kill_before_snapshot, 1, STEP, 1.1))
         assert second.wait()[1] == -9, second.outputs()
         assert max(everywhere(running)) == CheckpointId(STEP - 1, 2)
-        third = running.start(3, CheckpointId(STEP - 1, 2), partial(dies_before_its_copy, 0, STEP, 0.9))
+        third = running.start(3, CheckpointId(STEP - 1, 2), partial(kill_before_snapshot, 0, STEP, 0.9))
         assert third.wait()[0] == -9, third.outputs()
         newest = [max(held.checkpoint for held in running.held(rank)) for rank in range(2)]
         assert newest == [CheckpointId(STEP, 2), CheckpointId(STEP, 3)], "both have the step, of different attempts"

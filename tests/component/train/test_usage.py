@@ -13,7 +13,7 @@ import torch
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.metrics.mfu import Usage, tokens_per_second_at_peak
+from ciuic_trainer.train.metrics.mfu import UsageMeter, tokens_per_second_at_peak
 from tests.component.train.test_deepspeed import LITTLE
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
@@ -32,8 +32,8 @@ def test_a_model_with_2_4_billion_active_parameters_at_the_peak_of_8_gpus() -> N
 def test_what_is_not_known_is_not_told() -> None:
     other = Training.model_validate({"steps": 1, "model": {"config": LLAMA, "parameters": 999}})
     assert tokens_per_second_at_peak(other, 989e12, 8) is None
-    usage = Usage(LITE, torch.bfloat16, Device(torch.device("cpu"), torch.cpu, "gloo"), 8)
-    assert usage.peak_flops is None and list(usage.of_step(1000.0)) == ["memory_bytes"]
+    usage = UsageMeter(LITE, torch.bfloat16, Device(torch.device("cpu"), torch.cpu, "gloo"), 8)
+    assert usage.peak_flops is None and list(usage.measure_step(1000.0)) == ["memory_bytes"]
 
 
 def say_when_emptied() -> None:

@@ -20,7 +20,7 @@ from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import Gateway
-from tests.support.workloads.injections import at_steps
+from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
 
@@ -129,7 +129,7 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
         clean = run.start(running)
         assert clean.wait() == (0, 0), clean.outputs()
     with run.job(2) as running:
-        running.patch = partial(at_steps, {2 * EVERY + 1: "stop"})
+        running.patch = partial(inject_at_steps, {2 * EVERY + 1: "stop"})
         first = run.start(running)
         first.stand_still()
         first.send(0, signal.SIGKILL)

@@ -22,7 +22,7 @@ OPAQUE = (types.ModuleType, type, logging.Logger)
 def write_state(folder: Path, before_step: int) -> None:
     """A patch for ranks: a file of each, with what the loop has at hand when it begins this step."""
     stepper: Any = importlib.import_module("ciuic_trainer.train.step").Stepper
-    original = stepper.make
+    original = stepper.run_step
 
     def make(self: Any, *arguments: Any) -> Any:
         loop = vars(sys._getframe(1).f_locals["self"])
@@ -31,7 +31,7 @@ def write_state(folder: Path, before_step: int) -> None:
         _draw()
         return original(self, *arguments)
 
-    stepper.make = make
+    stepper.run_step = make
 
 
 def walk(roots: dict[str, Any]) -> dict[str, str]:

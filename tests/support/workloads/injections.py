@@ -16,84 +16,84 @@ DRIFTING_BUFFER = "model.layers.1.mlp.gate.e_score_correction_bias"
 POISONED_PARAMETER = "model.layers.1.self_attn.o_proj.weight"
 
 
-def poison_sample(folder: Path, sample: int, blacklist_limit: int | None = None) -> None:
+def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = None) -> None:
     """Make one module overflow whenever it processes `sample`. `exclusion_limit` overrides the limit on excluded samples."""
-    if blacklist_limit is not None:
+    if exclusion_limit is not None:
         monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
-        monitor.BLACKLIST_LIMIT, monitor.BAD_MICRO_BATCHES = blacklist_limit, 0
+        monitor.MAX_EXCLUDED_SAMPLES, monitor.BAD_MICRO_BATCHES = exclusion_limit, 0
     from ciuic_trainer.train.data.dataset import Split, TokenSplit
     from ciuic_trainer.train.data.sources import LocalFiles
 
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(training: Any, *arguments: Any) -> Any:
         import torch
 
-        row = TokenSplit([LocalFiles(folder)], Split.TRAIN, training.sequence_length)[sample]
-        wanted = torch.tensor(row[:-1].astype("int64"))
+        row = TokenSplit([LocalFiles(directory)], Split.TRAIN, training.sequence_length)[sample]
+        poisoned_tokens = torch.tensor(row[:-1].astype("int64"))
         engine = build(training, *arguments)
         used = {"now": False}
 
-        def see(_module: Any, _args: Any, kwargs: Any) -> None:
-            used["now"] = bool((kwargs["input_ids"] == wanted).all(dim=1).any())
+        def detect_sample(_module: Any, _args: Any, kwargs: Any) -> None:
+            used["now"] = bool((kwargs["input_ids"] == poisoned_tokens).all(dim=1).any())
 
         def overflow(_module: Any, _inputs: Any, output: Any) -> Any:
             return output * float("inf") if used["now"] else output
 
-        engine.module.register_forward_pre_hook(see, with_kwargs=True)
+        engine.module.register_forward_pre_hook(detect_sample, with_kwargs=True)
         engine.module.get_submodule(POISONED_MODULE).register_forward_hook(overflow)
         return engine
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
 
 
-def compute_wrong(rank: int) -> None:
+def simulate_faulty_device(rank: int) -> None:
     """Make every loss of one rank NaN, as a faulty device would."""
     step: Any = importlib.import_module("ciuic_trainer.train.step")
-    losses = step.token_losses
+    losses = step.compute_loss_sum
 
     def token_losses(*arguments: Any) -> Any:
         return losses(*arguments) * (float("nan") if int(os.environ["RANK"]) == rank else 1.0)
 
-    step.token_losses = token_losses
+    step.compute_loss_sum = token_losses
 
 
-def at_steps(faults: Mapping[int, str]) -> None:
+def inject_at_steps(faults: Mapping[int, str]) -> None:
     """Inject the named fault at each given step, counted from the start of the attempt."""
     stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
-    original, made = stepper.make, {"steps": 0}
+    original, counter = stepper.run_step, {"steps": 0}
 
-    def make(self: Any, *arguments: Any) -> Any:
-        made["steps"] += 1
-        with _FAULTS[faults.get(made["steps"], "none")](self):
+    def run_step(self: Any, *arguments: Any) -> Any:
+        counter["steps"] += 1
+        with _FAULTS[faults.get(counter["steps"], "none")](self):
             return original(self, *arguments)
 
-    stepper.make = make
+    stepper.run_step = run_step
 
 
-def judged_at_once(faults: Mapping[int, str]) -> None:
+def inject_without_tolerance(faults: Mapping[int, str]) -> None:
     """Inject faults and diagnose the first bad step. In a test's small window, two spikes would mask the third."""
     monitor: Any = importlib.import_module("ciuic_trainer.train.anomaly_monitor")
     monitor.SKIPS_ALLOWED = 0
-    at_steps(faults)
+    inject_at_steps(faults)
 
 
-def print_places(then: Mapping[int, str]) -> None:
+def print_cursors(faults: Mapping[int, str]) -> None:
     """Print the data cursor of each step, and inject the given faults."""
-    at_steps(then)
+    inject_at_steps(faults)
     stepper = importlib.import_module("ciuic_trainer.train.step").Stepper
-    original = stepper.make
+    original = stepper.run_step
 
-    def make(self: Any, order: Any, cursor: int, *arguments: Any) -> Any:
+    def run_step(self: Any, order: Any, cursor: int, *arguments: Any) -> Any:
         print(f"\nPLACE {cursor}", flush=True)
         return original(self, order, cursor, *arguments)
 
-    stepper.make = make
+    stepper.run_step = run_step
 
 
 def poison_before_saving() -> None:
-    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").Checkpoints
+    checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
     save = checkpoints.save
 
     def poisoned(self: Any, *arguments: Any, **options: Any) -> None:
@@ -103,30 +103,30 @@ def poison_before_saving() -> None:
     checkpoints.save = poisoned
 
 
-def dies_before_its_copy(rank: int, step: int, gradients: float) -> None:
+def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
     """Kill one rank just before it writes the snapshot of `step`. Scaling the gradients gives each attempt a distinct state."""
-    copying, stepper = (
-        importlib.import_module("ciuic_trainer.train.checkpoints.async_writer").Copying,
+    writer, stepper = (
+        importlib.import_module("ciuic_trainer.train.checkpoints.async_writer").SnapshotWriter,
         importlib.import_module("ciuic_trainer.train.step").Stepper,
     )
-    write, make = copying.write, stepper.make
+    write, run_step = writer.write, stepper.make
 
-    def written(self: Any, copy: Any, at: int, *arguments: Any) -> Any:
-        if at == step and int(os.environ["RANK"]) == rank:
+    def write_or_die(self: Any, pending: Any, current_step: int, *arguments: Any) -> Any:
+        if current_step == step and int(os.environ["RANK"]) == rank:
             os.kill(os.getpid(), signal.SIGKILL)
-        return write(self, copy, at, *arguments)
+        return write(self, pending, current_step, *arguments)
 
-    def made(self: Any, *arguments: Any) -> Any:
+    def run_scaled_step(self: Any, *arguments: Any) -> Any:
         with _gradient(self, gradients, rank=None):
-            return make(self, *arguments)
+            return run_step(self, *arguments)
 
-    copying.write, stepper.make = written, made
+    writer.write, stepper.make = write_or_die, run_scaled_step
 
 
 def print_clipped_norms() -> None:
     """Print a CLIPPED line with the global gradient norm after clipping at each step."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(training: Any, *arguments: Any) -> Any:
         import torch
@@ -148,7 +148,7 @@ def print_clipped_norms() -> None:
         optimizer.unscale_and_clip_grads = clipped
         return engine
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
 
 
 @contextmanager
@@ -181,12 +181,12 @@ def _gradient(stepper: Any, factor: float, rank: int | None) -> Iterator[None]:
 @contextmanager
 def _loss(_stepper: Any) -> Iterator[None]:
     step: Any = importlib.import_module("ciuic_trainer.train.step")
-    original = step.token_losses
-    step.token_losses = lambda engine, tokens: original(engine, tokens) * 4
+    original = step.compute_loss_sum
+    step.compute_loss_sum = lambda engine, tokens: original(engine, tokens) * 4
     try:
         yield
     finally:
-        step.token_losses = original
+        step.compute_loss_sum = original
 
 
 @contextmanager
@@ -210,16 +210,16 @@ def _buffer(stepper: Any) -> Iterator[None]:
     yield
 
 
-def _chaos(what: Chaos) -> Any:
+def _chaos(fault: Chaos) -> Any:
     """Inject a `kubectl deepseek chaos` fault into rank 1."""
 
     @contextmanager
-    def befalls(stepper: Any) -> Iterator[None]:
+    def inject(stepper: Any) -> Iterator[None]:
         if stepper.env.rank == 1:
-            fault_injection.FAULT_HANDLERS[what]()
+            fault_injection.FAULT_HANDLERS[fault]()
         yield
 
-    return befalls
+    return inject
 
 
 def _poison_weight(engine: Any, rank: int) -> None:

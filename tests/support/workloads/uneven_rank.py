@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic_trainer.ipc.progress import Phase
 from ciuic_trainer.train import __main__ as entry
-from ciuic_trainer.train.checkpoints.manager import Checkpoints
+from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 from ciuic_trainer.train.metrics.evaluate import Evaluation
 from ciuic_trainer.train.step import Stepper
 
@@ -50,9 +50,9 @@ def compiling_now_and_then(make: Any) -> Any:
     return step
 
 
-Stepper.make = compiling_now_and_then(Stepper.make)  # type: ignore[method-assign]
+Stepper.run_step = compiling_now_and_then(Stepper.run_step)  # type: ignore[method-assign]
 slowed(Evaluation, "loss", lambda: chance.uniform(0.9, 1.1) * PAUSE_SECONDS)
-slowed(Checkpoints, "save", lambda: chance.uniform(0.0, 1.0) * PAUSE_SECONDS)
+slowed(CheckpointManager, "save", lambda: chance.uniform(0.0, 1.0) * PAUSE_SECONDS)
 
 if __name__ == "__main__":
     sys.exit(entry.main((), os.environ))

@@ -14,9 +14,9 @@ from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError, read_ma
 from ciuic_trainer.checkpointing.shard_format import RunMetadata, convert_strictly, parse_shard
 from ciuic_trainer.train.data.dataset import read_manifest as read_data_manifest
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.optim.dynamic_accumulation import LoadState
+from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.train.optim.guards import GuardState
-from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
 from tests.support.golden_checkpoint import CHECKPOINT, DIRECTORY, LINEAGE, RUN_DIRECTORY, SKIPS, training_spec
 
 MANIFEST = (RUN_DIRECTORY / f"manifests/{CHECKPOINT}.json").read_bytes()
@@ -58,10 +58,10 @@ def test_golden_shard_state_loads() -> None:
     assert convert_strictly(state["run"], RunMetadata).data_digest == f"{digest} {digest}"
     train = state["train"]
     guard = convert_strictly(train["guard"], GuardState)
-    assert (guard.rate_factor, guard.skips) == (0.5, SKIPS[1:])
+    assert (guard.lr_factor, guard.skipped_samples) == (0.5, SKIPS[1:])
     assert convert_strictly(train["mixture"], Mixture).weights == (2, 1)
-    assert convert_strictly(train["reduce_on_plateau"], Annealing) == Annealing()
-    assert convert_strictly(train["dynamic_accumulation"], LoadState) == LoadState()
+    assert convert_strictly(train["reduce_on_plateau"], PlateauState) == PlateauState()
+    assert convert_strictly(train["dynamic_accumulation"], AccumulationState) == AccumulationState()
 
 
 @pytest.mark.parametrize("field", ["version", "block_size_bytes"])

@@ -25,11 +25,11 @@ from ciuic_trainer.train.data.dataset import (
     Split,
     Tokens,
     TokenSplit,
-    batch,
+    read_batch,
     read_manifest,
 )
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import WINDOW_SHARDS, sample_order
+from ciuic_trainer.train.data.sampler import WINDOW_SHARDS, build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 
 LENGTH = 16
@@ -79,15 +79,15 @@ def test_a_shard_that_the_agent_takes_away_at_that_moment_is_waited_for(
     """It was there for an earlier question, and comes again for this one."""
     for file in folder.iterdir():
         (tmp_path / f"0-{file.name}").symlink_to(file)
-    opened, gone = sources._mapped, [FileNotFoundError()]
+    opened, gone = sources._map_shard, [FileNotFoundError()]
 
     def mapped(path: Path) -> Tokens:
         if gone:
             raise gone.pop()
         return opened(path)
 
-    monkeypatch.setattr(sources, "_mapped", mapped)
-    files = sources.BroughtFiles("s3://tokens", 0, tmp_path, "0")
+    monkeypatch.setattr(sources, "_map_shard", mapped)
+    files = sources.RemoteFiles("s3://tokens", 0, tmp_path, "0")
     shard = files.manifest.shards[0]
     assert len(files.tokens(shard)) == shard.tokens and not gone
 
@@ -114,46 +114,46 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     manifest = Manifest(format=FORMAT, dtype=DTYPE, vocabulary_size=64, end_token=0, tokenizer_crc32=0, shards=shards)
     (tmp_path / MANIFEST).write_bytes(msgspec.json.encode(manifest))
     samples = TokenSplit([LocalFiles(tmp_path)], Split.TRAIN, 9)
-    order, descriptors = sample_order(samples.sizes, 1, Mixture()), Path("/proc/self/fd")
+    order, descriptors = build_sample_order(samples.sizes, 1, Mixture()), Path("/proc/self/fd")
     before = len([*descriptors.iterdir()])
     for place in range(len(samples)):
-        batch(samples, order, place, 1)
+        read_batch(samples, order, place, 1)
     assert len([*descriptors.iterdir()]) < before + 30
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 3, 4])
 def test_the_order_does_not_depend_on_the_world_size(folder: Path, world_size: int) -> None:
     samples = TokenSplit([LocalFiles(folder)], Split.TRAIN, LENGTH)
-    order = sample_order(samples.sizes, 1, Mixture())
-    rows = [batch(samples, order, 12 // world_size * rank, 12 // world_size) for rank in range(world_size)]
-    assert np.concatenate(rows).tolist() == batch(samples, order, 0, 12).tolist()
+    order = build_sample_order(samples.sizes, 1, Mixture())
+    rows = [read_batch(samples, order, 12 // world_size * rank, 12 // world_size) for rank in range(world_size)]
+    assert np.concatenate(rows).tolist() == read_batch(samples, order, 0, 12).tolist()
 
 
 @pytest.mark.parametrize("sizes", [(100,), (5,) * 20])
 def test_every_epoch_has_every_sample_in_another_order(sizes: tuple[int, ...]) -> None:
-    order = sample_order([sizes], 1, Mixture())
+    order = build_sample_order([sizes], 1, Mixture())
     epochs = [[order.sample(place) for place in range(first, first + 100)] for first in (0, 100)]
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(100)) and epochs[0] != epochs[1]
     assert [order.epoch(place) for place in (0, 99, 100)] == [0, 0, 1]
 
 
 def test_another_seed_is_another_order() -> None:
-    one, other = (sample_order([(100,)], seed, Mixture()) for seed in (1, 2))
+    one, other = (build_sample_order([(100,)], seed, Mixture()) for seed in (1, 2))
     assert [one.sample(n) for n in range(9)] != [other.sample(n) for n in range(9)]
 
 
 def test_it_says_in_time_which_shards_come() -> None:
     """So few at a time that a disk holds them, and the next ones before they are read."""
     sizes = tuple(range(3, 3 + 3 * WINDOW_SHARDS))
-    order = sample_order([sizes], 1, Mixture())
+    order = build_sample_order([sizes], 1, Mixture())
     shard_of = [shard for shard, size in enumerate(sizes) for _ in range(size)]
     before: tuple[int, ...] = ()
     for place in range(2 * sum(sizes)):
-        ahead, shard = order.ahead(place), shard_of[order.sample(place)]
+        ahead, shard = order.upcoming_shards(place), shard_of[order.sample(place)]
         assert shard in ahead[:WINDOW_SHARDS] and len(ahead) <= 2 * WINDOW_SHARDS
         assert shard in before or not before
         before = ahead
-    assert order.ahead(0) != order.ahead(sum(sizes)), "another epoch has another order of shards"
+    assert order.upcoming_shards(0) != order.upcoming_shards(sum(sizes)), "another epoch has another order of shards"
 
 
 class Brought:
@@ -184,10 +184,10 @@ def test_nothing_is_read_that_was_not_asked_for(reads_on: bool) -> None:
     """Also by a batch that reaches over a short window, and where a bad sample at the end of an epoch has a substitute."""
     files = Brought([3] * 2 * WINDOW_SHARDS + [1])
     samples = TokenSplit([files], Split.TRAIN, LENGTH)
-    order = replace(sample_order(samples.sizes, 1, Mixture()), reads_on=reads_on)
-    order = replace(order, blacklist=frozenset({order.sample(len(samples) - 1)}))
+    order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=reads_on)
+    order = replace(order, excluded_samples=frozenset({order.sample(len(samples) - 1)}))
     for place in range(3 * len(samples)):
-        batch(samples, order, place, 4)
+        read_batch(samples, order, place, 4)
         assert len(files.expected) <= 2 * WINDOW_SHARDS + 4
 
 
@@ -203,10 +203,10 @@ def test_storage_that_takes_long_is_no_step_that_hangs(folder: Path, tmp_path: P
             return super().tokens(shard)
 
     samples = TokenSplit([Shared(folder)], Split.TRAIN, LENGTH, progress=writer)
-    order = sample_order(samples.sizes, 1, Mixture())
+    order = build_sample_order(samples.sizes, 1, Mixture())
     for phase in (Phase.STEP, Phase.EVAL):
         writer.enter(phase)
-        batch(samples, order, 0, 4)
+        read_batch(samples, order, 0, 4)
         assert set(seen) == {Phase.DATA} and writer.current.phase is phase
 
 
@@ -234,7 +234,7 @@ def test_what_is_missing_is_named(folder: Path, tmp_path: Path) -> None:
         read_manifest(tmp_path)
     with pytest.raises(ConfigurationError, match="lower sequenceLength or bring more text, or turn evaluation off"):
         TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000)
-    assert TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000, needed=False).sizes == ((),)
+    assert TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000, required=False).sizes == ((),)
     (tmp_path / MANIFEST).write_text("{}")
     with pytest.raises(ConfigurationError, match="is not a token manifest"):
         read_manifest(tmp_path)

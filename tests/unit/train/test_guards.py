@@ -10,26 +10,26 @@ import pytest
 from ciuic_api.training.guards import Guards
 from ciuic_api.wire.lineage import Skip
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.optim.guards import (
     RECENT_STEPS,
     GuardState,
-    Start,
+    StepStart,
     Verdict,
-    after,
-    back,
-    bad_rows,
-    gone_back,
-    is_usual,
-    judge,
-    passed,
-    with_other_data,
+    advance_past_skips,
+    apply_rollbacks,
+    build_rollback,
+    classify_step,
+    find_bad_micro_batches,
+    is_normal_loss,
+    reset_spike_baseline,
+    update_guard_state,
 )
 
 CONFIG = Guards(spike_sigma=6, spike_window_steps=8)
-USUAL = GuardState(losses=(2.0, 2.2) * 4, norms=(0.5, 2.0) * 4)
+USUAL = GuardState(losses=(2.0, 2.2) * 4, gradient_norms=(0.5, 2.0) * 4)
 """The loss has mean 2.1 and standard deviation 0.1; the norm's logarithm has 0 and 0.693."""
-FLAT = GuardState(losses=(2.0,) * 8, norms=(1.0,) * 8)
+FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
 
 
 @pytest.mark.parametrize(
@@ -43,10 +43,18 @@ FLAT = GuardState(losses=(2.0,) * 8, norms=(1.0,) * 8)
         pytest.param(FLAT, 2.13, 1.0, "LossSpike", id="and not more"),
         pytest.param(FLAT, 2.0, 4.4, "Good", id="a healthy gradient may be twice as large as the others"),
         pytest.param(FLAT, 2.0, 4.6, "GradientSpike", id="but not five times"),
-        pytest.param(GuardState(losses=(2.0,) * 8, norms=(0.0,) * 8), 2.0, 1.0, "GradientSpike", id="a norm may be 0"),
-        pytest.param(GuardState(losses=(2.0,) * 3, norms=(1.0,) * 3), 9.0, 9.0, "Good", id="too early to know"),
         pytest.param(
-            GuardState(losses=(2.0,) * 4, norms=(1.0,) * 4), 9.0, 9.0, "LossSpike", id="half a window is enough"
+            GuardState(losses=(2.0,) * 8, gradient_norms=(0.0,) * 8), 2.0, 1.0, "GradientSpike", id="a norm may be 0"
+        ),
+        pytest.param(
+            GuardState(losses=(2.0,) * 3, gradient_norms=(1.0,) * 3), 9.0, 9.0, "Good", id="too early to know"
+        ),
+        pytest.param(
+            GuardState(losses=(2.0,) * 4, gradient_norms=(1.0,) * 4),
+            9.0,
+            9.0,
+            "LossSpike",
+            id="half a window is enough",
         ),
         pytest.param(GuardState(), math.nan, 1.0, "LossNotFinite", id="nan is never good"),
         pytest.param(GuardState(), 2.0, math.inf, "GradientNotFinite", id="nor is inf"),
@@ -54,11 +62,11 @@ FLAT = GuardState(losses=(2.0,) * 8, norms=(1.0,) * 8)
     ],
 )
 def test_verdict(state: GuardState, loss: float, norm: float, verdict: str) -> None:
-    assert judge(CONFIG, state, loss, norm).value == verdict
+    assert classify_step(CONFIG, state, loss, norm).value == verdict
 
 
 def test_spikes_can_be_turned_off() -> None:
-    assert judge(Guards(spike_sigma=0), USUAL, 100.0, 100.0) is Verdict.GOOD
+    assert classify_step(Guards(spike_sigma=0), USUAL, 100.0, 100.0) is Verdict.GOOD
 
 
 def test_noise_is_no_spike() -> None:
@@ -66,29 +74,31 @@ def test_noise_is_no_spike() -> None:
     chance, config, state, bad = random.Random(1), Guards(), GuardState(), 0
     for step in range(1, 1501):
         loss, norm = 2 + 8 / (1 + step / 50) + chance.gauss(0, 0.05), chance.lognormvariate(0, 0.5)
-        verdict = judge(config, state, loss, norm)
+        verdict = classify_step(config, state, loss, norm)
         bad += verdict is not Verdict.GOOD
-        state = after(config, state, step, 0, verdict, loss, norm, {})
+        state = update_guard_state(config, state, step, 0, verdict, loss, norm, {})
     assert bad == 0 and len(state.losses) == 128
 
 
 def test_what_has_become_usual_is_no_spike_any_more() -> None:
     state, verdicts = USUAL, []
     for step in range(8):
-        verdicts.append(judge(CONFIG, state, 4.0, 1.0))
-        state = after(CONFIG, state, step, 0, verdicts[-1], 4.0, 1.0, {})
+        verdicts.append(classify_step(CONFIG, state, 4.0, 1.0))
+        state = update_guard_state(CONFIG, state, step, 0, verdicts[-1], 4.0, 1.0, {})
     assert verdicts[0] is Verdict.LOSS_SPIKE and set(verdicts[2:]) == {Verdict.GOOD}
 
 
 def test_an_overflow_of_fp16_leaves_no_trace() -> None:
     """Least of all as the step that may have damaged the weights."""
-    assert after(CONFIG, USUAL, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == USUAL
+    assert update_guard_state(CONFIG, USUAL, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == USUAL
     assert not Verdict.OVERFLOW.bad and Verdict.LOSS_SPIKE.bad
 
 
 def test_what_is_not_finite_is_not_remembered() -> None:
-    assert after(CONFIG, USUAL, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses == USUAL.losses
-    assert after(CONFIG, USUAL, 9, 0, Verdict.GOOD, 3.0, 1.5, {}).losses == (*USUAL.losses[1:], 3.0)
+    assert (
+        update_guard_state(CONFIG, USUAL, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses == USUAL.losses
+    )
+    assert update_guard_state(CONFIG, USUAL, 9, 0, Verdict.GOOD, 3.0, 1.5, {}).losses == (*USUAL.losses[1:], 3.0)
 
 
 def factors(bad_steps: set[int], last: int) -> dict[int, float]:
@@ -96,9 +106,9 @@ def factors(bad_steps: set[int], last: int) -> dict[int, float]:
     state, found = GuardState(), {}
     for step in range(1, last + 1):
         verdict = Verdict.GRADIENT_NOT_FINITE if step in bad_steps else Verdict.GOOD
-        before, state = state, after(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
-        if state.rate_factor != before.rate_factor:
-            found[step] = state.rate_factor
+        before, state = state, update_guard_state(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
+        if state.lr_factor != before.lr_factor:
+            found[step] = state.lr_factor
     return found
 
 
@@ -131,15 +141,19 @@ def test_what_comes_again_and_again_speaks_of_damaged_weights(
 ) -> None:
     state = GuardState()
     for step, verdict in enumerate(verdicts):
-        state = after(CONFIG, state, step, 0, Verdict(verdict), 2.0, 1.0, bad_samples if verdict != "Good" else {})
-    assert state.damaged_in_a_row == in_a_row
+        state = update_guard_state(
+            CONFIG, state, step, 0, Verdict(verdict), 2.0, 1.0, bad_samples if verdict != "Good" else {}
+        )
+    assert state.consecutive_bad_steps == in_a_row
 
 
 def test_bad_samples_are_remembered_and_do_not_lower_the_rate() -> None:
     state = GuardState()
     for step, samples in enumerate(((7, 3), (3, 5), (9,))):
-        state = after(CONFIG, state, step, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, dict.fromkeys(samples, 0))
-    assert (state.blacklist, state.rate_factor) == ((3, 5, 7, 9), 1.0)
+        state = update_guard_state(
+            CONFIG, state, step, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, dict.fromkeys(samples, 0)
+        )
+    assert (state.excluded_samples, state.lr_factor) == ((3, 5, 7, 9), 1.0)
 
 
 @pytest.mark.parametrize(
@@ -155,7 +169,7 @@ def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], found:
     state = GuardState()
     for step, bad in enumerate(ranks):
         verdict = Verdict.LOSS_NOT_FINITE if bad else Verdict.GOOD
-        state = after(CONFIG, state, step, 0, verdict, 2.0, 1.0, {10 * step + rank: rank for rank in bad})
+        state = update_guard_state(CONFIG, state, step, 0, verdict, 2.0, 1.0, {10 * step + rank: rank for rank in bad})
     assert (state.bad_rank, state.bad_rank_steps) == found
 
 
@@ -164,18 +178,20 @@ def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], found:
     [([1, 1, 0, 1], [2]), ([0, 1], [0]), ([0, 0, 1], []), ([0], []), ([1, 1], [])],
 )
 def test_most_of_them_bad_is_the_model(finite: list[int], rows: list[int]) -> None:
-    assert bad_rows([bool(flag) for flag in finite]) == rows
+    assert find_bad_micro_batches([bool(flag) for flag in finite]) == rows
 
 
 def test_the_state_survives_the_checkpoint() -> None:
-    state = GuardState(losses=(0.1, 1 / 3), norms=(2e-7,), last_bad_step=4, rate_factor=0.25, blacklist=(1, 2))
+    state = GuardState(
+        losses=(0.1, 1 / 3), gradient_norms=(2e-7,), last_bad_step=4, lr_factor=0.25, excluded_samples=(1, 2)
+    )
     assert msgspec.json.decode(msgspec.json.encode(state), type=GuardState) == state
 
 
 def test_a_blacklisted_sample_never_comes_again() -> None:
-    plain = sample_order([(20, 30)], 1, Mixture())
+    plain = build_sample_order([(20, 30)], 1, Mixture())
     bad = {plain.sample(place) for place in (3, 4, 20)}
-    order = replace(plain, blacklist=frozenset(bad))
+    order = replace(plain, excluded_samples=frozenset(bad))
     for epoch in range(3):
         places = range(50 * epoch, 50 * epoch + 50)
         drawn = [order.sample(place) for place in places]
@@ -184,36 +200,42 @@ def test_a_blacklisted_sample_never_comes_again() -> None:
 
 
 def test_without_any_good_sample_it_still_ends() -> None:
-    assert replace(sample_order([(2,)], 1, Mixture()), blacklist=frozenset({0, 1})).sample(0) in (0, 1)
+    assert replace(build_sample_order([(2,)], 1, Mixture()), excluded_samples=frozenset({0, 1})).sample(0) in (0, 1)
 
 
 def test_the_step_before_the_bad_ones_is_suspect() -> None:
     state = GuardState()
     for step, verdict in enumerate(("Good", "Good", "LossNotFinite", "LossNotFinite", "LossNotFinite"), 1):
-        state = after(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
-    assert (state.damaged_in_a_row, state.suspect) == (3, Start(completed=1, place=16))
-    asked = back(state.suspect, 80, "why")
+        state = update_guard_state(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
+    assert (state.consecutive_bad_steps, state.suspect_step) == (3, StepStart(completed_steps=1, cursor=16))
+    asked = build_rollback(state.suspect_step, 80, "why")
     assert (asked.to_step, asked.skip) == (1, Skip(first=16, end=80, rate_factor=0.5))
-    assert back(state.suspect, 80, "why", restored=1).to_step == 0, "what did not help is not restored again"
+    assert build_rollback(state.suspect_step, 80, "why", restored=1).to_step == 0, (
+        "what did not help is not restored again"
+    )
 
 
 def test_a_model_that_is_well_trains_on_as_before_the_bad_steps() -> None:
     """The samples that tell are of a step before the suspect one, whose update has learned its own."""
-    state = GuardState(rate_factor=0.5, rate_changed_at=0)
+    state = GuardState(lr_factor=0.5, lr_changed_at_step=0)
     for step, verdict in enumerate(("Good", "Good", "Good", "LossSpike", "LossSpike", "LossSpike"), 1):
         loss = 2.0 if verdict == "Good" else 4.0
-        state = after(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), loss, 1.0, {}, micro_steps=step)
-    assert (state.damaged_in_a_row, state.rate_factor) == (3, 0.125)
-    assert state.innocent == Start(completed=1, place=16, micro_steps=2) and is_usual(CONFIG, state, 2.1)
-    assert not is_usual(CONFIG, state, 2.5)
-    well = with_other_data(state)
-    assert (well.rate_factor, well.last_bad_step, well.losses, well.damaged_in_a_row) == (0.5, None, (), 0)
+        state = update_guard_state(
+            CONFIG, state, step, 16 * (step - 1), Verdict(verdict), loss, 1.0, {}, micro_steps=step
+        )
+    assert (state.consecutive_bad_steps, state.lr_factor) == (3, 0.125)
+    assert state.last_good_step == StepStart(completed_steps=1, cursor=16, micro_steps=2) and is_normal_loss(
+        CONFIG, state, 2.1
+    )
+    assert not is_normal_loss(CONFIG, state, 2.5)
+    well = reset_spike_baseline(state)
+    assert (well.lr_factor, well.last_bad_step, well.losses, well.consecutive_bad_steps) == (0.5, None, (), 0)
 
 
 def test_what_is_left_out_is_passed_and_then_forgotten() -> None:
-    state = gone_back(GuardState(rate_factor=0.5), (Skip(first=20, end=40, rate_factor=0.5),), step=9)
-    assert (state.rate_factor, state.rate_changed_at) == (0.25, 9)
-    assert passed(state, 0, 16) == (state, 0)
-    later, place = passed(state, 16, 16)
-    assert (place, later.skips) == (40, ()), "a step begins behind it that would reach into it"
-    assert gone_back(state, (), step=12) == state
+    state = apply_rollbacks(GuardState(lr_factor=0.5), (Skip(first=20, end=40, rate_factor=0.5),), step=9)
+    assert (state.lr_factor, state.lr_changed_at_step) == (0.25, 9)
+    assert advance_past_skips(state, 0, 16) == (state, 0)
+    later, place = advance_past_skips(state, 16, 16)
+    assert (place, later.skipped_samples) == (40, ()), "a step begins behind it that would reach into it"
+    assert apply_rollbacks(state, (), step=12) == state

@@ -13,7 +13,7 @@ from ciuic_api.training.learning_rate import (
     compute_warmup_steps,
     group_layers,
 )
-from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
+from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 
 STEPS = 110
 
@@ -106,33 +106,33 @@ ADAPTIVE = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floo
     ],
 )
 def test_annealing(windows: list[float], factor: float) -> None:
-    state = Annealing()
+    state = PlateauState()
     for mean in windows:
         for loss in (mean - 0.01, mean + 0.01):
-            state = observe(ADAPTIVE, state, loss)
+            state = observe_loss(ADAPTIVE, state, loss)
     assert state.factor == pytest.approx(factor)
 
 
 def test_annealing_decides_at_the_end_of_a_window_only() -> None:
-    state = Annealing()
+    state = PlateauState()
     for _ in range(5):
-        state = observe(ADAPTIVE, state, 4.0)
+        state = observe_loss(ADAPTIVE, state, 4.0)
     assert state.factor == 1.0
-    assert observe(ADAPTIVE, state, 4.0).factor == 0.5
+    assert observe_loss(ADAPTIVE, state, 4.0).factor == 0.5
 
 
 def test_the_loss_on_other_data_is_compared_with_none_before() -> None:
     """It may be higher, and fall as well as before: a rate that was lowered for it would never rise again."""
     window = [3.0] * ADAPTIVE.window_steps
-    state = Annealing()
+    state = PlateauState()
     for loss in window:
-        state = observe(ADAPTIVE, state, loss)
-    state = measured_anew(state)
+        state = observe_loss(ADAPTIVE, state, loss)
+    state = reset_loss_history(state)
     for level in (4.0, 3.6, 3.2):
         for _ in window:
-            state = observe(ADAPTIVE, state, level)
+            state = observe_loss(ADAPTIVE, state, level)
     assert state.factor == 1.0
 
 
 def test_without_the_setting_nothing_is_remembered() -> None:
-    assert observe(None, Annealing(), 4.0) == Annealing()
+    assert observe_loss(None, PlateauState(), 4.0) == PlateauState()

@@ -5,10 +5,15 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.accumulation import Accumulation, compute_micro_steps
-from ciuic_trainer.train.optim.dynamic_accumulation import Load, LoadState, after, numbers
+from ciuic_trainer.train.optim.dynamic_accumulation import (
+    AccumulationState,
+    GpuLoad,
+    parse_query_values,
+    update_accumulation,
+)
 
-IDLE, BUSY = Load(40, 50), Load(60, 50)
-FULL, SHORT = Load(40, 19), Load(90, 4)
+IDLE, BUSY = GpuLoad(40, 50), GpuLoad(60, 50)
+FULL, SHORT = GpuLoad(40, 19), GpuLoad(90, 4)
 DYNAMIC = Accumulation.model_validate(
     {"mode": "Dynamic", "prometheus": {"url": "http://prometheus:9090", "utilization": "x", "freeMemory": "y"}}
 )
@@ -26,10 +31,10 @@ DYNAMIC = Accumulation.model_validate(
         pytest.param([IDLE, IDLE, SHORT, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
     ],
 )
-def test_the_load_decides(loads: list[Load], counts: list[int]) -> None:
-    state, found = LoadState(), []
+def test_the_load_decides(loads: list[GpuLoad], counts: list[int]) -> None:
+    state, found = AccumulationState(), []
     for load in loads:
-        state = after(state, load)
+        state = update_accumulation(state, load)
         found.append(compute_micro_steps(4, DYNAMIC, 0, state.factor))
     assert found == counts
 
@@ -49,4 +54,4 @@ def test_what_is_changed_while_the_job_is_suspended_holds() -> None:
     ],
 )
 def test_an_answer_without_numbers_has_none(answer: Any, found: list[float]) -> None:
-    assert numbers(answer) == found
+    assert parse_query_values(answer) == found

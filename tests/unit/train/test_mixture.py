@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 
 WEIGHTS = (7, 2, 0, 1)
-START = Mixture(weights=WEIGHTS, taken=(0,) * 4)
+START = Mixture(weights=WEIGHTS, consumed_per_source=(0,) * 4)
 
 
 def test_each_gets_its_share_and_misses_none_of_its_places() -> None:
@@ -23,27 +23,27 @@ def test_each_gets_its_share_and_misses_none_of_its_places() -> None:
 
 @pytest.mark.parametrize("place", [0, 3, 10, 12345])
 def test_changed_weights_lose_no_place(place: int) -> None:
-    changed = START.changed((1, 1, 3, 0), place)
-    assert changed.until(place) == START.until(place)
-    assert sum(changed.until(place + 77)) == place + 77
-    next_places = dict(enumerate(START.until(place)))
+    changed = START.with_weights((1, 1, 3, 0), place)
+    assert changed.consumed_before(place) == START.consumed_before(place)
+    assert sum(changed.consumed_before(place + 77)) == place + 77
+    next_places = dict(enumerate(START.consumed_before(place)))
     for later in range(place, place + 50):
         source, found = changed.locate(later)
         assert found == next_places[source]
         next_places[source] += 1
-    assert changed.changed((1, 1, 3, 0), place + 9) == changed, "what has not changed is not begun anew"
+    assert changed.with_weights((1, 1, 3, 0), place + 9) == changed, "what has not changed is not begun anew"
 
 
 def test_weights_of_one_proportion_make_one_order() -> None:
-    tens = Mixture(weights=(70, 20, 0, 10), taken=(0,) * 4)
+    tens = Mixture(weights=(70, 20, 0, 10), consumed_per_source=(0,) * 4)
     assert [tens.locate(place) for place in range(50)] == [START.locate(place) for place in range(50)]
 
 
 def test_samples_are_those_of_the_source() -> None:
     sizes = [(30, 40), (25,), (10,), (5, 5, 5)]
-    order = sample_order(sizes, 1, START)
+    order = build_sample_order(sizes, 1, START)
     drawn = [order.sample(place) for place in range(100)]
     assert sorted(sample for sample in drawn if sample < 70) == list(range(70)), "one epoch of the first source"
     assert len({sample for sample in drawn if 70 <= sample < 95}) == 20
     assert len({sample for sample in drawn if sample >= 105}) == 10
-    assert order.ahead(0) == (0, 1, 2, 4, 5, 6), "a source that rests needs no shards"
+    assert order.upcoming_shards(0) == (0, 1, 2, 4, 5, 6), "a source that rests needs no shards"

@@ -15,9 +15,9 @@ from ciuic_api.training.spec import TrackerKind
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.metrics import rotating_file
 from ciuic_trainer.train.metrics.log import Log
-from ciuic_trainer.train.metrics.rotating_file import Parts
+from ciuic_trainer.train.metrics.rotating_file import RotatingFile
 from ciuic_trainer.train.metrics.tensorboard import EventFile, crc32c
-from ciuic_trainer.train.metrics.trackers import numbers, open_trackers
+from ciuic_trainer.train.metrics.trackers import extract_metrics, open_trackers
 
 
 def test_only_numbers_make_curves() -> None:
@@ -29,9 +29,9 @@ def test_only_numbers_make_curves() -> None:
         "best_step": None,
         "verdict": "Good",
     }
-    assert numbers("step", record) == {"train/loss": 2.5, "train/applied": 1.0}
-    assert numbers("eval", {"step": 3, "loss": 2.5}) == {"eval/loss": 2.5}
-    assert numbers("checkpoint", {"step": 3, "milliseconds": 860}) == {"checkpoint/milliseconds": 860}
+    assert extract_metrics("step", record) == {"train/loss": 2.5, "train/applied": 1.0}
+    assert extract_metrics("eval", {"step": 3, "loss": 2.5}) == {"eval/loss": 2.5}
+    assert extract_metrics("checkpoint", {"step": 3, "milliseconds": 860}) == {"checkpoint/milliseconds": 860}
 
 
 def test_a_missing_library_is_named(tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, m
 def test_a_disk_that_has_room_again_gets_all_that_follows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing of the line for which there was none: a torn one would end the file for who reads it."""
     monkeypatch.setattr(rotating_file, "PART_BYTES", 6)
-    lines = Parts(tmp_path, lambda number: f"{number}", b"<")
+    lines = RotatingFile(tmp_path, lambda number: f"{number}", b"<")
     lines.write(b"one\n")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (7, limits[1]))

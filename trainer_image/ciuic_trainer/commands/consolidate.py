@@ -9,7 +9,7 @@ import torch
 from ciuic_trainer.checkpointing.layout import iter_partitions
 from ciuic_trainer.checkpointing.resharding import BUFFER_PREFIX
 from ciuic_trainer.checkpointing.shard_format import Shard
-from ciuic_trainer.train.model.hf_names import parts
+from ciuic_trainer.train.model.hf_names import split_parameter
 
 
 class NamedTensor(NamedTuple):
@@ -44,6 +44,6 @@ class Weights:
 
 def _split_experts(name: str, tensor: torch.Tensor) -> Iterator[NamedTensor]:
     flat, start = tensor.flatten(), 0
-    for part in parts(name, tensor.shape):
+    for part in split_parameter(name, tensor.shape):
         yield NamedTensor(part.name, flat[start : start + part.elements].reshape(part.shape))
         start += part.elements

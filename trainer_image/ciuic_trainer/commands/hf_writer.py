@@ -13,7 +13,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from ciuic_api.training.model import Model
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data.dataset import TOKENIZER, read_manifest
-from ciuic_trainer.train.model.build import model_class, transformers_config
+from ciuic_trainer.train.model.build import build_transformers_config, model_class
 
 from .consolidate import NamedTensor
 from .errors import ExportError
@@ -94,7 +94,7 @@ def write_config(
     dtype: torch.dtype,
     end_token: int | None,
 ) -> None:
-    config = transformers_config(model, sequence_length, pretrained_config)
+    config = build_transformers_config(model, sequence_length, pretrained_config)
     config.architectures = [model_class(config).__name__]
     config.dtype = dtype
     config.use_cache = True

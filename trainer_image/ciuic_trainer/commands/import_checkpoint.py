@@ -30,11 +30,11 @@ from ciuic_trainer.checkpointing.shard_format import RunMetadata, ShardIdentity,
 from ciuic_trainer.storage.memory_reader import MemoryReader
 from ciuic_trainer.storage.s3 import StoreError
 from ciuic_trainer.train.base.errors import TrainerError
-from ciuic_trainer.train.checkpoints.digest import Piece, digest
+from ciuic_trainer.train.checkpoints.digest import Segment, compute_digest
 from ciuic_trainer.train.checkpoints.state import Snapshot, TrainState
 from ciuic_trainer.train.data.dataset import read_manifest
 from ciuic_trainer.train.engine.adapter import get_scaler_state
-from ciuic_trainer.train.model.build import build_model, transformers_config
+from ciuic_trainer.train.model.build import build_model, build_transformers_config
 
 from .deepspeed_reader import DeepSpeedCheckpoint
 from .errors import ExportError
@@ -124,7 +124,7 @@ def _resolve_tag(directory: Path, tag: str | None) -> Path:
 
 def _require_model(groups: Layout, training: Training) -> None:
     with torch.device("meta"):
-        model = build_model(transformers_config(training.model, training.get_sequence_length()))
+        model = build_model(build_transformers_config(training.model, training.get_sequence_length()))
     model_shapes = {name: list(parameter.shape) for name, parameter in model.named_parameters()}
     saved_shapes = {name: shape for group in groups for name, shape in group}
     if differing := sorted(
@@ -160,12 +160,12 @@ def _build_snapshot(saved: DeepSpeedCheckpoint, rank: int, metadata: RunMetadata
 
 
 def _compute_digests(tensors: Mapping[str, torch.Tensor], groups: Layout, rank: int, world_size: int) -> dict[str, int]:
-    pieces: list[list[Piece]] = [[] for _ in groups]
+    pieces: list[list[Segment]] = [[] for _ in groups]
     for partition in iter_partitions(groups, world_size):
         elements = partition.element_range(rank)
-        pieces[partition.group].append(Piece(partition.parameter, partition.offset, elements.start, len(elements)))
+        pieces[partition.group].append(Segment(partition.parameter, partition.offset, elements.start, len(elements)))
     return {
-        kind: sum(digest(tensors[f"{kind}.{number}"], group) for number, group in enumerate(pieces)) % 2**64
+        kind: sum(compute_digest(tensors[f"{kind}.{number}"], group) for number, group in enumerate(pieces)) % 2**64
         for kind in PARTITIONED
     }
 

@@ -41,14 +41,14 @@ class StopRequest:
     """Records that SIGTERM was received, so that the training loop can stop after the current step."""
 
     def __init__(self) -> None:
-        self._asked = False
-        signal.signal(signal.SIGTERM, self._ask)
+        self._requested = False
+        signal.signal(signal.SIGTERM, self._handle_signal)
 
     def __call__(self) -> bool:
-        return self._asked
+        return self._requested
 
-    def _ask(self, _signal: int, _frame: object) -> None:
-        self._asked = True
+    def _handle_signal(self, _signal: int, _frame: object) -> None:
+        self._requested = True
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
@@ -58,24 +58,28 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     fault_injection.install_handler(environ)
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
-            env = RankEnv.from_environ(environ) if rank_env.ATTEMPT in environ else by_hand(environ, Path(scratch))
+            env = (
+                RankEnv.from_environ(environ)
+                if rank_env.ATTEMPT in environ
+                else build_standalone_env(environ, Path(scratch))
+            )
             training = read_training(env, arguments)
             from .trainer import train
 
             try:
                 return 0 if train(env, training, stop_requested) else STOPPED_EXIT_CODE
             except DivergedError as error:
-                Sender(env.messages_socket).send(RollbackRequested(env.rank, error.asks))
+                Sender(env.messages_socket).send(RollbackRequested(env.rank, error.rollback))
                 raise
         except (TrainerError, RankEnvError) as error:
             print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
             return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
 
 
-def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
+def build_standalone_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
     """Build the rank environment for a plain torchrun launch, with defaults for the variables that the agent sets."""
     progress.create(scratch / "progress")
-    unsaid = {
+    defaults = {
         rank_env.ATTEMPT: "1",
         rank_env.PROGRESS_FILE: str(scratch / "progress"),
         rank_env.MESSAGES_SOCKET: str(scratch / "messages"),
@@ -90,7 +94,7 @@ def by_hand(environ: Mapping[str, str], scratch: Path) -> RankEnv:
         rank_env.LOG_DIR: "logs",
         "NODE_RANK": environ.get("GROUP_RANK", "0"),
     }
-    return RankEnv.from_environ({**unsaid, **environ})
+    return RankEnv.from_environ({**defaults, **environ})
 
 
 def read_training(
@@ -104,28 +108,28 @@ def read_training(
         training = Training.model_validate_json(path.read_bytes())
     except (OSError, pydantic.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}") from error
-    if (given := training.deepspeed_config_map) is not None:
+    if (config_map := training.deepspeed_config_map) is not None:
         try:
-            found = DeepSpeed.model_validate_json(deepspeed.read_bytes())
+            config = DeepSpeed.model_validate_json(deepspeed.read_bytes())
         except (OSError, pydantic.ValidationError) as error:
             detail = str(error)
             if isinstance(error, pydantic.ValidationError):
-                detail = "; ".join(map(_sentence, error.errors()))
+                detail = "; ".join(map(_format_validation_error, error.errors()))
             raise ConfigurationError(
-                f"{given.key} of ConfigMap {given.name} is not a valid DeepSpeed configuration: {detail}"
+                f"{config_map.key} of ConfigMap {config_map.name} is not a valid DeepSpeed configuration: {detail}"
             ) from error
-        if mistakes := found.find_errors():
-            raise ConfigurationError(f"{given.key} of ConfigMap {given.name}: {'; '.join(mistakes)}")
-        training = training.model_copy(update={"deepspeed": found})
+        if problems := config.find_errors():
+            raise ConfigurationError(f"{config_map.key} of ConfigMap {config_map.name}: {'; '.join(problems)}")
+        training = training.model_copy(update={"deepspeed": config})
     return training.with_deepspeed_overrides()
 
 
-def _sentence(error: Mapping[str, Any]) -> str:
-    where = ".".join(map(str, error["loc"]))
-    return f"{where}: {error['msg']}" if where else str(error["msg"])
+def _format_validation_error(error: Mapping[str, Any]) -> str:
+    location = ".".join(map(str, error["loc"]))
+    return f"{location}: {error['msg']}" if location else str(error["msg"])
 
 
-def leave(code: int) -> NoReturn:
+def exit_immediately(code: int) -> NoReturn:
     """Exit without interpreter teardown, which takes seconds and would delay the detection of the exit."""
     with suppress(SystemExit):
         sys.exit(code)  # wandb hooks sys.exit to record the exit code.
@@ -137,8 +141,8 @@ def leave(code: int) -> NoReturn:
 
 if __name__ == "__main__":
     try:
-        ended_with = main(sys.argv[1:], os.environ)
+        exit_code = main(sys.argv[1:], os.environ)
     except Exception:  # noqa: BLE001 - prints the standard traceback
         sys.excepthook(*sys.exc_info())
-        ended_with = FAILED_EXIT_CODE
-    leave(ended_with)
+        exit_code = FAILED_EXIT_CODE
+    exit_immediately(exit_code)

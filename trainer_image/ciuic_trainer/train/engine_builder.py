@@ -27,18 +27,18 @@ from ciuic_trainer.train.engine.adapter import (
 )
 from ciuic_trainer.train.model.build import (
     build_model,
-    choose_expert_path,
+    build_transformers_config,
+    choose_expert_implementation,
     layer_classes,
     reset_buffers,
-    transformers_config,
 )
 from ciuic_trainer.train.model.expert_parallel import distribute_experts
-from ciuic_trainer.train.model.init import check, initialise
-from ciuic_trainer.train.model.linear_precision import compute_in_fp8, compute_in_fp32, named
-from ciuic_trainer.train.model.precision import Chosen
-from ciuic_trainer.train.model.pretrained import load
+from ciuic_trainer.train.model.init import initialize_weights, verify_initialization
+from ciuic_trainer.train.model.linear_precision import compute_in_fp8, compute_in_fp32, select_layers
+from ciuic_trainer.train.model.precision import PrecisionChoice
+from ciuic_trainer.train.model.pretrained import load_pretrained_weights
 from ciuic_trainer.train.model.weight_files import WeightFiles
-from ciuic_trainer.train.optim.param_groups import parameter_groups
+from ciuic_trainer.train.optim.param_groups import build_parameter_groups
 
 from .engine import nvme_offload
 
@@ -46,25 +46,25 @@ BETAS = (0.9, 0.95)
 EPSILON = 1e-8
 
 
-def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
+def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
     """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
     bucket = min(BUCKET_ELEMENTS, training.model.dimensions().parameters)
-    given = training.deepspeed.passthrough_config() if training.deepspeed else {}
-    zero = given.get("zero_optimization", {})
+    user_config = training.deepspeed.passthrough_config() if training.deepspeed else {}
+    zero = user_config.get("zero_optimization", {})
     for offload in (zero.get("offload_param", {}), zero.get("offload_optimizer", {})):
         if offload.pop("nvme_path", None):
             offload["device"] = "cpu"  # See engine/nvme_offload.py.
     if zero.get("stage", 3) < 3:
         zero |= {"stage": 3, "stage3_param_persistence_threshold": sys.maxsize}
     return {
-        **given,
+        **user_config,
         "train_micro_batch_size_per_gpu": training.get_micro_batch_size(),
         "managed_gradient_accumulation": False,
         "gradient_clipping": training.gradient_clipping,
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,  # It needs JIT compilation, unlike PyTorch's fused AdamW.
         "bf16": {"enabled": dtype == torch.bfloat16},
-        "fp16": _fp16(training) | {"enabled": dtype == torch.float16},
+        "fp16": _build_fp16_config(training) | {"enabled": dtype == torch.float16},
         "communication_data_type": "fp32",  # Otherwise 16-bit gradients are reduced in 16 bits.
         "data_types": {"grad_accum_dtype": "fp32"},
         "timers": {"throughput": {"enabled": False}},  # The timer synchronizes before every forward pass.
@@ -81,14 +81,14 @@ def settings(training: Training, dtype: torch.dtype, device: Device) -> dict[str
     }
 
 
-def _fp16(training: Training) -> dict[str, Any]:
+def _build_fp16_config(training: Training) -> dict[str, Any]:
     """Return the job's fp16 loss scaling settings, or DeepSpeed's defaults."""
-    given = training.deepspeed.fp16 if training.deepspeed else None
-    return (given or Fp16()).model_dump(mode="json")
+    user_config = training.deepspeed.fp16 if training.deepspeed else None
+    return (user_config or Fp16()).model_dump(mode="json")
 
 
 def build_engine(
-    training: Training, device: Device, precision: Chosen, begins_with: WeightFiles | None, fresh: bool
+    training: Training, device: Device, precision: PrecisionChoice, pretrained_files: WeightFiles | None, fresh: bool
 ) -> Engine:
     """Build the model and its DeepSpeed engine. All ranks must call this. Raises ConfigurationError.
 
@@ -96,16 +96,16 @@ def build_engine(
     """
     import_lazy_modules()
     dtype = precision.dtype
-    config = settings(training, dtype, device)
-    pretrained = begins_with.config if begins_with is not None else None
-    model_config = transformers_config(training.model, training.get_sequence_length(), pretrained)
-    model_config._experts_implementation = choose_expert_path(model_config, device.torch, dtype)
+    config = build_deepspeed_config(training, dtype, device)
+    pretrained = pretrained_files.config if pretrained_files is not None else None
+    model_config = build_transformers_config(training.model, training.get_sequence_length(), pretrained)
+    model_config._experts_implementation = choose_expert_implementation(model_config, device.torch, dtype)
     init_distributed(device.backend)
     with deepspeed.zero.Init(config_dict_or_path=config):  # Its dtype argument is ignored on devices without fp16.
         model = build_model(model_config)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
-        if not parameter.requires_grad and (begins_with is not None or len(gathered_shape(parameter)) > 1):
+        if not parameter.requires_grad and (pretrained_files is not None or len(gathered_shape(parameter)) > 1):
             raise ConfigurationError(
                 f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
@@ -118,16 +118,16 @@ def build_engine(
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
-    initialise(model, training.seed, lasting=fresh)
-    check(model, device.torch, dtype)
-    if begins_with is not None and fresh:
-        load(model, begins_with)
-    in_fp32, in_bf16 = named(model, training.linear_precision)
+    initialize_weights(model, training.seed, fresh=fresh)
+    verify_initialization(model, device.torch, dtype)
+    if pretrained_files is not None and fresh:
+        load_pretrained_weights(model, pretrained_files)
+    in_fp32, in_bf16 = select_layers(model, training.linear_precision)
     compute_in_fp32(model, in_fp32)
     if precision.fp8:
         compute_in_fp8(
             model,
-            but=in_fp32 | in_bf16,
+            exclude=in_fp32 | in_bf16,
             sequence_length=training.get_sequence_length(),
             emulate=device.is_cpu,
         )
@@ -141,19 +141,21 @@ def _initialize_engine(model: torch.nn.Module, training: Training, device: Devic
     with ExitStack() as stack:
         if zero and zero.offload_optimizer and zero.offload_optimizer.nvme_path:
             directory = zero.offload_optimizer.nvme_path
-            stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.moved, folder=directory)))
-            zeros_like = partial(nvme_offload.zeros_like, folder=directory)
-        wrapped, *_ = deepspeed.initialize(model=model, optimizer=_optimizer(model, training, device), config=config)
+            stack.enter_context(relocate_optimizer_tensors(partial(nvme_offload.copy_to_disk, directory=directory)))
+            zeros_like = partial(nvme_offload.zeros_like, directory=directory)
+        wrapped, *_ = deepspeed.initialize(
+            model=model, optimizer=_build_optimizer(model, training, device), config=config
+        )
     engine = Engine(wrapped)
     if zero and zero.offload_param and zero.offload_param.nvme_path:
-        engine.relocate_weights(partial(nvme_offload.moved, folder=zero.offload_param.nvme_path))
+        engine.relocate_weights(partial(nvme_offload.copy_to_disk, directory=zero.offload_param.nvme_path))
     engine.create_adam_state(zeros_like)
     return engine
 
 
-def _optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
+def _build_optimizer(model: Any, training: Training, device: Device) -> torch.optim.Optimizer:
     """Create the AdamW optimizer. Updates on the CPU use the fused implementation, because the others are slow there."""
     zero = training.deepspeed.zero_optimization if training.deepspeed else None
     offloads = bool(zero and zero.offload_optimizer and zero.offload_optimizer.device is not OffloadDevice.NONE)
-    groups = parameter_groups(model, training)
+    groups = build_parameter_groups(model, training)
     return torch.optim.AdamW(groups, lr=0.0, betas=BETAS, eps=EPSILON, fused=offloads or device.is_cpu or None)

@@ -12,16 +12,16 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.ipc.progress import ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.data.dataset import TokenSplit, batch
+from ciuic_trainer.train.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.train.data.sampler import SampleOrder
 from ciuic_trainer.train.engine.adapter import Engine
-from ciuic_trainer.train.metrics.compute_timer import OwnWork
-from ciuic_trainer.train.model.build import token_losses
+from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
+from ciuic_trainer.train.model.build import compute_loss_sum
 from ciuic_trainer.train.model.moe_balance import ExpertBalance, ExpertLoad
 from ciuic_trainer.train.optim.guards import Verdict
-from ciuic_trainer.train.optim.step_hook import NormGate
+from ciuic_trainer.train.optim.step_hook import OptimizerStepHook
 
-Judge = Callable[[float, float], Verdict]
+StepClassifier = Callable[[float, float], Verdict]
 """Classifies a training step, given its loss and gradient norm."""
 
 
@@ -52,11 +52,11 @@ class StepResult:
 @dataclass(frozen=True, kw_only=True)
 class Stepper:
     engine: Engine
-    gate: NormGate
-    own_work: OwnWork
+    step_hook: OptimizerStepHook
+    compute_timer: ComputeTimer
     balance: ExpertBalance
     samples: TokenSplit
-    shares: tuple[int, ...]
+    rank_batch_sizes: tuple[int, ...]
     """The micro-batch size of each rank."""
     training: Training
     env: RankEnv
@@ -65,43 +65,45 @@ class Stepper:
     stop_requested: Callable[[], bool]
 
     def samples_per_step(self, micro_steps: int) -> int:
-        return sum(self.shares) * micro_steps
+        return sum(self.rank_batch_sizes) * micro_steps
 
     def tokens_per_step(self, micro_steps: int) -> int:
         return self.samples_per_step(micro_steps) * self.training.get_sequence_length()
 
-    def first_place(self, cursor: int, micro_step: int, rank: int) -> int:
+    def first_position(self, cursor: int, micro_step: int, rank: int) -> int:
         """Return the position in the shuffled sample order at which a rank's micro-batch starts."""
-        return cursor + micro_step * sum(self.shares) + sum(self.shares[:rank])
+        return cursor + micro_step * sum(self.rank_batch_sizes) + sum(self.rank_batch_sizes[:rank])
 
-    def tokens(self, order: SampleOrder, cursor: int, micro_step: int) -> torch.Tensor:
+    def read_tokens(self, order: SampleOrder, cursor: int, micro_step: int) -> torch.Tensor:
         """Read this rank's micro-batch as a CPU tensor of shape (samples, length + 1)."""
-        place = self.first_place(cursor, micro_step, self.env.rank)
-        return torch.from_numpy(batch(self.samples, order, place, self.shares[self.env.rank]))
+        position = self.first_position(cursor, micro_step, self.env.rank)
+        return torch.from_numpy(read_batch(self.samples, order, position, self.rank_batch_sizes[self.env.rank]))
 
     @torch.no_grad()
-    def loss_again(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
+    def recompute_loss(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
         """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
         self.engine.eval()
         total = torch.zeros((), device=self.device.torch)
         for micro_step in range(micro_steps):
-            total += token_losses(self.engine, self.device.take(self.tokens(order, cursor, micro_step)))
+            total += compute_loss_sum(
+                self.engine, self.device.copy_from_host(self.read_tokens(order, cursor, micro_step))
+            )
         self.engine.train()
         torch.distributed.all_reduce(total)
         return float(total.item()) / self.tokens_per_step(micro_steps)
 
-    def make(self, order: SampleOrder, cursor: int, micro_steps: int, judge: Judge) -> StepResult:
+    def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
         """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
         tokens_per_step = self.tokens_per_step(micro_steps)
         micro_losses = torch.zeros(micro_steps, device=self.device.torch)
         data_seconds = 0.0
         for micro_step in range(micro_steps):
-            began = time.perf_counter()
-            tokens = self.tokens(order, cursor, micro_step)
-            data_seconds += time.perf_counter() - began
-            timing = self.own_work.measured() if micro_step == 0 else nullcontext()
+            start_time = time.perf_counter()
+            tokens = self.read_tokens(order, cursor, micro_step)
+            data_seconds += time.perf_counter() - start_time
+            timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
             with self.balance.forward(), timing:
-                loss = token_losses(self.engine, self.device.take(tokens))
+                loss = compute_loss_sum(self.engine, self.device.copy_from_host(tokens))
             # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all tokens of the step.
             objective = (loss + self.balance.take_loss()) * (self.env.world_size / tokens_per_step)
             self.engine.backward(objective)
@@ -110,17 +112,17 @@ class Stepper:
         sums = torch.stack((micro_losses.sum(), torch.tensor(float(self.stop_requested()), device=self.device.torch)))
         torch.distributed.all_reduce(sums)
         mean_loss = float((sums[0] / tokens_per_step).item())
-        load = self.balance.load()
-        self.progress.set_compute_seconds(self.own_work.step(data_seconds / micro_steps))
-        self.gate.step(lambda norm: judge(mean_loss, norm))
-        self.balance.update(applied=self.gate.verdict is Verdict.GOOD)
+        load = self.balance.reduce_load()
+        self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / micro_steps))
+        self.step_hook.step(lambda norm: classify(mean_loss, norm))
+        self.balance.update(applied=self.step_hook.verdict is Verdict.GOOD)
         return StepResult(
             loss=mean_loss,
-            gradient_norm=self.gate.norm,
-            verdict=self.gate.verdict,
+            gradient_norm=self.step_hook.norm,
+            verdict=self.step_hook.verdict,
             stop=bool(sums[1].item()),
             micro_losses=micro_losses,
-            bad_gradient=self.gate.bad_gradient,
+            bad_gradient=self.step_hook.bad_gradient,
             load=load,
             data_seconds=data_seconds,
         )

@@ -25,35 +25,35 @@ from ciuic_trainer.checkpointing.shard_format import RunMetadata
 from ciuic_trainer.ipc.messages import RankWarning, Sender
 from ciuic_trainer.ipc.progress import Phase, ProgressWriter
 from ciuic_trainer.ipc.rank_env import RankEnv
-from ciuic_trainer.train.base.device import join, open_device, seed_everything
+from ciuic_trainer.train.base.device import join_process_group, open_device, seed_everything
 from ciuic_trainer.train.base.errors import ConfigurationError
-from ciuic_trainer.train.checkpoints.consistency import require
-from ciuic_trainer.train.checkpoints.digest import whole
-from ciuic_trainer.train.checkpoints.manager import Checkpoints
-from ciuic_trainer.train.checkpoints.state import TrainState, digests
-from ciuic_trainer.train.data.batch_split import shares
+from ciuic_trainer.train.checkpoints.consistency import require_consistent_ranks
+from ciuic_trainer.train.checkpoints.digest import reduce_digests
+from ciuic_trainer.train.checkpoints.manager import CheckpointManager
+from ciuic_trainer.train.checkpoints.state import TrainState, compute_state_digests
+from ciuic_trainer.train.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.train.data.dataset import Split, TokenSplit
-from ciuic_trainer.train.data.sampler import sample_order
-from ciuic_trainer.train.data.sources import digest, open_sources
-from ciuic_trainer.train.metrics.compute_timer import OwnWork
+from ciuic_trainer.train.data.sampler import build_sample_order
+from ciuic_trainer.train.data.sources import compute_data_digest, open_sources
+from ciuic_trainer.train.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.train.metrics.evaluate import Evaluation, is_better
-from ciuic_trainer.train.metrics.log import Log, exact
-from ciuic_trainer.train.metrics.mfu import Usage
+from ciuic_trainer.train.metrics.log import Log, format_fp32
+from ciuic_trainer.train.metrics.mfu import UsageMeter
 from ciuic_trainer.train.metrics.profiling import Profiler
-from ciuic_trainer.train.model.linear_precision import compile_fp8, in_use
+from ciuic_trainer.train.model.linear_precision import compile_fp8, get_effective_precision
 from ciuic_trainer.train.model.moe_balance import ExpertBalance
-from ciuic_trainer.train.model.precision import choose
+from ciuic_trainer.train.model.precision import choose_precision
 from ciuic_trainer.train.model.weight_files import open_weights
-from ciuic_trainer.train.model.zero_partition import whole_shape
-from ciuic_trainer.train.optim.dynamic_accumulation import Load, LoadWatch, after
-from ciuic_trainer.train.optim.guards import gone_back, passed, with_other_data
-from ciuic_trainer.train.optim.param_groups import Rates, set_rates
-from ciuic_trainer.train.optim.reduce_on_plateau import Annealing, measured_anew, observe
-from ciuic_trainer.train.optim.step_hook import NormGate
+from ciuic_trainer.train.model.zero_partition import full_shape
+from ciuic_trainer.train.optim.dynamic_accumulation import GpuLoad, LoadMonitor, update_accumulation
+from ciuic_trainer.train.optim.guards import advance_past_skips, apply_rollbacks, reset_spike_baseline
+from ciuic_trainer.train.optim.param_groups import LearningRates, set_learning_rates
+from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
+from ciuic_trainer.train.optim.step_hook import OptimizerStepHook
 
-from .anomaly_monitor import Watch
-from .auto_size import fit
-from .device_speed import speeds_of_ranks
+from .anomaly_monitor import AnomalyMonitor
+from .auto_size import fit_to_memory
+from .device_speed import measure_rank_speeds
 from .engine_builder import build_engine
 from .model import document_mask
 from .step import Stepper, StepResult
@@ -86,8 +86,8 @@ class Trainer:
         self.device = open_device(env, deterministic=training.deterministic)
         with self.progress.within(Phase.DATA):
             self.sources = open_sources(training.data, training.model.dimensions().vocabulary_size, env)
-        join(env, self.device)
-        self.training = fit(training, self.sources, env, self.device)
+        join_process_group(env, self.device)
+        self.training = fit_to_memory(training, self.sources, env, self.device)
         self._log_memory_estimate()
 
         self._setup_data()
@@ -105,17 +105,17 @@ class Trainer:
                 self.progress.restored(self.state.step)
         samples_per_step = self.stepper.samples_per_step(self.training.get_micro_steps())
         apply_spec_changes(self.state, self.training, self.env.skips, samples_per_step, self.evaluation.samples)
-        self.order = sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
+        self.order = build_sample_order(self.samples.sizes, self.training.seed, self.state.mixture)
         if not rng_restored:
             self._seed_epoch()
-        require(self.engine, self.state, self.training, self.device)
+        require_consistent_ranks(self.engine, self.state, self.training, self.device)
 
     def run(self) -> bool:
         """Train from the restored state. Return True after the last step, or False after a stop request."""
         self._log_start()
         self._warm_up()
         while self.state.step < self.training.steps:
-            self.profiler.before(self.state.step + 1)
+            self.profiler.before_step(self.state.step + 1)
             result = self.train_step()
             complete = self.state.step == self.training.steps
             if result.stop and not complete:
@@ -123,7 +123,7 @@ class Trainer:
                 return False
             if self._is_evaluation_due(final=complete):
                 self.evaluate()
-            self.profiler.after(self.state.step, final=complete)
+            self.profiler.after_step(self.state.step, final=complete)
             self._save_if_due(final=complete, stopping=result.stop)
         self._finish()
         return True
@@ -133,11 +133,11 @@ class Trainer:
         state, training = self.state, self.training
         start_time = time.monotonic()
         count = self._count_micro_steps()
-        rates = set_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
+        rates = set_learning_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
         batch_size = self.stepper.samples_per_step(count)
-        self.order = replace(self.order, blacklist=frozenset(state.guard.blacklist))
-        state.guard, cursor = passed(state.guard, state.consumed_samples, batch_size)
-        result = self.stepper.make(self.order, cursor, count, partial(self.watch.judge, state.guard))
+        self.order = replace(self.order, excluded_samples=frozenset(state.guard.excluded_samples))
+        state.guard, cursor = advance_past_skips(state.guard, state.consumed_samples, batch_size)
+        result = self.stepper.run_step(self.order, cursor, count, partial(self.anomaly_monitor.classify, state.guard))
         seconds = time.monotonic() - start_time
 
         previous_epoch = self.order.epoch(state.consumed_samples)
@@ -152,7 +152,7 @@ class Trainer:
         if training.accumulation.mode is AccumulationMode.DYNAMIC:
             self._adjust_accumulation()
         self._report_step(result, rates, seconds)
-        state.guard = self.watch.after(state, self.order, cursor, result)
+        state.guard = self.anomaly_monitor.after_step(state, self.order, cursor, result)
         return result
 
     def evaluate(self) -> None:
@@ -161,12 +161,12 @@ class Trainer:
         with self.progress.within(Phase.EVAL):
             loss = self.evaluation.loss(self.engine)
             self.device.empty_cache()
-        state.eval_loss, state.evaluated_at = loss, state.step
+        state.eval_loss, state.last_eval_step = loss, state.step
         if is_better(loss, state.best_eval_loss):
             state.best_eval_loss, state.best_eval_step = loss, state.step
         self.progress.eval_loss(loss)
-        self.log.record("eval", step=state.step, loss=float(exact(loss)), best_step=state.best_eval_step)
-        self.log.say(f"eval {state.step}/{self.training.steps} | held-out loss {exact(loss)}")
+        self.log.record("eval", step=state.step, loss=float(format_fp32(loss)), best_step=state.best_eval_step)
+        self.log.info(f"eval {state.step}/{self.training.steps} | held-out loss {format_fp32(loss)}")
 
     # --- Setup ---
 
@@ -175,7 +175,7 @@ class Trainer:
         length = training.get_sequence_length()
         self.samples = TokenSplit(self.sources, Split.TRAIN, length, progress=self.progress)
         held_out = TokenSplit(
-            self.sources, Split.HELD_OUT, length, needed=training.eval.every_steps > 0, progress=self.progress
+            self.sources, Split.HELD_OUT, length, required=training.eval.every_steps > 0, progress=self.progress
         )
         self.evaluation = Evaluation(
             held_out, training.seed, training.eval.batches, training.get_micro_batch_size(), self.env, self.device
@@ -183,37 +183,37 @@ class Trainer:
 
     def _setup_model(self) -> None:
         model = self.training.model
-        precision = choose(self.training, self.device)
+        precision = choose_precision(self.training, self.device)
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
         with self.progress.within(Phase.INIT if model.pretrained is None else Phase.RESTORE):
             weights = open_weights(model.pretrained, self.env)
             self.engine = build_engine(self.training, self.device, precision, weights, self.env.restore is None)
         module = self.engine.module
-        self.precision = in_use(precision, module)
-        self.parameter_count = sum(math.prod(whole_shape(parameter)) for parameter in module.parameters())
+        self.precision = get_effective_precision(precision, module)
+        self.parameter_count = sum(math.prod(full_shape(parameter)) for parameter in module.parameters())
         if self.parameter_count > model.dimensions().parameters:
             raise ConfigurationError(
                 f"training.model.parameters is {model.dimensions().parameters}, but the model has more; set it to"
                 f" {self.parameter_count}"
             )
         end_token = self.sources[0].manifest.end_token
-        document_mask.separate(module, end_token)
-        document_mask.require_separate(self.engine, model, end_token)
+        document_mask.isolate_documents(module, end_token)
+        document_mask.require_isolation(self.engine, model, end_token)
 
     def _setup_stepper(self, stop_requested: Callable[[], bool]) -> None:
         balance = ExpertBalance(self.engine.module, self.training, self.device.torch)
-        own_work = OwnWork(self.engine, self.device)
+        compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
         if self.training.auto_rank_weights:
             with self.progress.within(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
-                speeds = speeds_of_ranks(self.engine, own_work, self.training, self.device)
+                speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
         self.stepper = Stepper(
             engine=self.engine,
-            gate=NormGate(self.engine, self.device.torch),
-            own_work=own_work,
+            step_hook=OptimizerStepHook(self.engine, self.device.torch),
+            compute_timer=compute_timer,
             balance=balance,
             samples=self.samples,
-            shares=shares(self.training, self.env.world_size, speeds),
+            rank_batch_sizes=compute_rank_batch_sizes(self.training, self.env.world_size, speeds),
             training=self.training,
             env=self.env,
             device=self.device,
@@ -222,22 +222,22 @@ class Trainer:
         )
 
     def _setup_monitoring(self) -> None:
-        self.watch = Watch(self.stepper, self.sender, self.log)
-        self.usage = Usage(self.training, self.precision.dtype, self.device, self.env.world_size)
+        self.anomaly_monitor = AnomalyMonitor(self.stepper, self.sender, self.log)
+        self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
         self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.progress, self.log)
-        self.load_watch: LoadWatch | None = None
+        self.load_monitor: LoadMonitor | None = None
         queries = self.training.accumulation.prometheus
         if queries is not None and self.env.rank == 0:
-            self.load_watch = LoadWatch(queries, partial(self._warn, "LoadUnknown"))
+            self.load_monitor = LoadMonitor(queries, partial(self._warn, "LoadUnknown"))
 
     def _setup_checkpoints(self) -> None:
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(self.training),
-            data_digest=digest(self.sources),
+            data_digest=compute_data_digest(self.sources),
             sequence_length=self.training.get_sequence_length(),
             data_paths=tuple(self.training.data.paths()),
         )
-        self.checkpoints = Checkpoints(
+        self.checkpoints = CheckpointManager(
             self.env, self.training, self.engine, self.device, self.metadata, self.sender, self.progress, self.log
         )
 
@@ -248,35 +248,35 @@ class Trainer:
         self.device.empty_cache()
         self.progress.enter(Phase.COMPILE)
         # This evaluates at step 0, and catches up on an evaluation that a stop request skipped.
-        if self._is_evaluation_due(final=False) and self.state.evaluated_at != self.state.step:
+        if self._is_evaluation_due(final=False) and self.state.last_eval_step != self.state.step:
             self.evaluation.loss(self.engine, batches=1)
             self.evaluate()
-        if self.precision.fp8 and self.device.is_compiled_for:
+        if self.precision.fp8 and self.device.benefits_from_compile:
             problem = compile_fp8(self.engine.module, self.device.torch)
             if problem:
-                self.log.say(problem)
+                self.log.info(problem)
 
     def _is_evaluation_due(self, *, final: bool) -> bool:
         interval = self.training.eval.every_steps
         return interval > 0 and (final or self.state.step % interval == 0)
 
     def _save_if_due(self, *, final: bool, stopping: bool) -> None:
-        if self.checkpoints.due(self.state.step, final=final):
+        if self.checkpoints.is_due(self.state.step, final=final):
             with self.progress.within(Phase.CHECKPOINT):
                 self.checkpoints.save(self.state, final=final, stopping=stopping)
 
     def _stop_early(self) -> None:
         """Handle a stop request. The checkpoint comes first, because the grace period is short."""
         self._save_if_due(final=True, stopping=True)
-        self.profiler.after(self.state.step, final=True)
+        self.profiler.after_step(self.state.step, final=True)
         self.log.record("end", step=self.state.step, reason="stopped")
-        self.log.say(f"stopped on request after step {self.state.step}")
+        self.log.info(f"stopped on request after step {self.state.step}")
         self.progress.enter(Phase.EXIT)
 
     def _finish(self) -> None:
         state = self.state
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
-        self.log.say(
+        self.log.info(
             f"complete: {state.step} steps, held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
         )
         self.progress.enter(Phase.EXIT)
@@ -288,32 +288,34 @@ class Trainer:
         """Return the number of micro-steps in the next optimizer step."""
         training = self.training
         return compute_micro_steps(
-            training.get_micro_steps(), training.accumulation, self.state.step, self.state.load.factor
+            training.get_micro_steps(), training.accumulation, self.state.step, self.state.dynamic_accumulation.factor
         )
 
     def _reduce_lr_on_plateau(self, loss: float) -> None:
         state = self.state
-        previous_factor = state.annealing.factor
-        state.annealing = observe(self.training.learning_rate.reduce_on_plateau, state.annealing, loss)
-        factor = state.annealing.factor
+        previous_factor = state.reduce_on_plateau.factor
+        state.reduce_on_plateau = observe_loss(
+            self.training.learning_rate.reduce_on_plateau, state.reduce_on_plateau, loss
+        )
+        factor = state.reduce_on_plateau.factor
         if factor != previous_factor:
             self.log.record("annealed", step=state.step, factor=factor)
-            self.log.say(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
+            self.log.info(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
 
     def _adjust_accumulation(self) -> None:
         """Broadcast rank 0's latest GPU load reading, so that all ranks choose the same number of micro-steps."""
-        reading = self.load_watch.take() if self.load_watch is not None else None
+        reading = self.load_monitor.take() if self.load_monitor is not None else None
         values = torch.tensor(reading or (math.nan, math.nan), device=self.device.torch)
         torch.distributed.broadcast(values, 0)
         if bool(values.isnan().any()):
             return
-        state, load = self.state, Load(*values.tolist())
-        previous_factor = state.load.factor
-        state.load = after(state.load, load)
-        if state.load.factor != previous_factor:
+        state, load = self.state, GpuLoad(*values.tolist())
+        previous_factor = state.dynamic_accumulation.factor
+        state.dynamic_accumulation = update_accumulation(state.dynamic_accumulation, load)
+        if state.dynamic_accumulation.factor != previous_factor:
             count = self._count_micro_steps()
             self.log.record("accumulation", step=state.step, micro_steps=count, **load._asdict())
-            self.log.say(
+            self.log.info(
                 f"step {state.step}: gradient accumulation is now {count} micro-steps (GPU utilization"
                 f" {load.utilization_percent:.0f}%, free GPU memory {load.free_memory_percent:.0f}%)"
             )
@@ -323,12 +325,12 @@ class Trainer:
     def _warn(self, reason: str, message: str) -> None:
         self.sender.send(RankWarning(self.env.rank, reason, message))
         self.log.record("remark", reason=reason, message=message)
-        self.log.say(message)
+        self.log.info(message)
 
     def _log_memory_estimate(self) -> None:
         training = self.training
         memory = estimate_memory(training, self.env.world_size, cpu=self.device.is_cpu)
-        self.log.say(
+        self.log.info(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and sequence length {training.get_sequence_length()}"
         )
 
@@ -345,22 +347,22 @@ class Trainer:
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
             data=self.metadata.data_digest,
-            samples_of_ranks=self.stepper.shares,
-            parameters_digest=f"{whole(digests(self.engine), self.device.torch)['parameters']:016x}",
+            samples_of_ranks=self.stepper.rank_batch_sizes,
+            parameters_digest=f"{reduce_digests(compute_state_digests(self.engine), self.device.torch)['parameters']:016x}",
             seconds=round(time.monotonic() - self.start_time, 3),
         )
         origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
         ranks = f"{env.world_size} {self.device.torch.type} ranks"
-        self.log.say(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        self.log.info(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
-            self.log.say(
+            self.log.info(
                 f"profiling is skipped: training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
             )
-        for message in self.precision.remarks:
+        for message in self.precision.warnings:
             self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
 
-    def _report_step(self, result: StepResult, rates: Rates, seconds: float) -> None:
+    def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
         step, count = self.state.step, len(result.micro_losses)
         tokens_per_second = self.stepper.tokens_per_step(count) / seconds
         self.progress.step(
@@ -371,7 +373,7 @@ class Trainer:
         self.log.record(
             "step",
             step=step,
-            loss=float(exact(result.loss)),
+            loss=float(format_fp32(result.loss)),
             learning_rate=rates.highest,
             learning_rate_lowest=rates.lowest,
             micro_steps=count,
@@ -380,16 +382,16 @@ class Trainer:
             tokens_per_second=round(tokens_per_second, 1),
             milliseconds=round(seconds * 1000, 3),
             data_milliseconds=round(result.data_seconds * 1000, 3),
-            **self.usage.of_step(tokens_per_second),
+            **self.usage.measure_step(tokens_per_second),
             **expert_load,
         )
         skipped = "" if result.applied else f" | SKIPPED: {result.verdict}"
-        self.log.say(
-            f"step {step}/{self.training.steps} | loss {exact(result.loss)} | lr {rates} |"
+        self.log.info(
+            f"step {step}/{self.training.steps} | loss {format_fp32(result.loss)} | lr {rates} |"
             f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms{skipped}"
         )
         if self.env.rank == 0 and step % EXPERTS_EVERY_STEPS == 1:
-            for router, tokens in self.stepper.balance.tokens().items():
+            for router, tokens in self.stepper.balance.token_counts().items():
                 self.log.record("experts", step=step, router=router, tokens=tokens)
 
 
@@ -397,21 +399,21 @@ def apply_spec_changes(
     state: TrainState, training: Training, skips: Sequence[Skip], samples_per_step: int, held_out_samples: int
 ) -> None:
     """Update restored state for spec edits and rollbacks that happened after the checkpoint was written."""
-    mixture = state.mixture.changed(training.data.weights(), state.consumed_samples)
+    mixture = state.mixture.with_weights(training.data.weights(), state.consumed_samples)
     is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
     if mixture != state.mixture or is_far_noisier:
-        state.mixture, state.guard = mixture, with_other_data(state.guard)
-        state.annealing = measured_anew(state.annealing)
+        state.mixture, state.guard = mixture, reset_spike_baseline(state.guard)
+        state.reduce_on_plateau = reset_loss_history(state.reduce_on_plateau)
     state.samples_per_step = samples_per_step
-    if state.held_out_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
+    if state.eval_samples not in (0, held_out_samples):  # Losses on different samples are not comparable.
         state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
-    state.held_out_samples = held_out_samples
-    state.guard = gone_back(state.guard, skips, state.step)
+    state.eval_samples = held_out_samples
+    state.guard = apply_rollbacks(state.guard, skips, state.step)
     if training.learning_rate.reduce_on_plateau is None:
-        state.annealing = Annealing()
+        state.reduce_on_plateau = PlateauState()
 
 
 def compute_lr_factor(state: TrainState, training: Training, count: int) -> float:
     """Return the combined factor on the scheduled learning rate for a step of `count` micro-steps."""
     by_accumulation = compute_rate_factor(training.get_micro_steps(), training.accumulation, count)
-    return state.guard.rate_factor * state.annealing.factor * by_accumulation
+    return state.guard.lr_factor * state.reduce_on_plateau.factor * by_accumulation

@@ -58,11 +58,11 @@ class Device:
         return self.torch.type == "cuda" and tuple(self.module.get_device_capability(self.torch)) >= FP8_CAPABILITY
 
     @property
-    def is_compiled_for(self) -> bool:
+    def benefits_from_compile(self) -> bool:
         """Whether torch.compile pays off. It saves kernel launches on accelerators, but costs more than it saves on a CPU."""
         return not self.is_cpu
 
-    def take(self, tokens: Any) -> Any:
+    def copy_from_host(self, tokens: Any) -> Any:
         """Copy a host tensor to the device without waiting for queued kernels."""
         return tokens if self.is_cpu else tokens.pin_memory().to(self.torch, non_blocking=True)
 
@@ -78,19 +78,21 @@ class Device:
 BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
 
 
-def room(device: Device, env: RankEnv) -> MemoryBudget:
+def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
     """Return the host and device bytes available per rank, as the minimum over all ranks. All ranks must call this."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     limit = cgroup_memory.read_memory_stats().limit_bytes
     container = min(physical, limit or physical) - env.memory_tier_bytes
     host = max(0, container) // env.local_world_size
-    least = torch.tensor([host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch)
-    torch.distributed.all_reduce(least, op=torch.distributed.ReduceOp.MIN)
-    on_host, on_device = least.tolist()
+    minimum_bytes = torch.tensor(
+        [host, host if device.is_cpu else device.module.mem_get_info()[1]], device=device.torch
+    )
+    torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
+    on_host, on_device = minimum_bytes.tolist()
     return MemoryBudget(host=on_host, device=None if device.is_cpu else on_device)
 
 
-def vendor_of(env: RankEnv) -> Vendor:
+def find_vendor(env: RankEnv) -> Vendor:
     try:
         return parse_vendor(env.accelerator)
     except KeyError:
@@ -105,7 +107,7 @@ DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", 
 
 def open_device(env: RankEnv, *, deterministic: bool) -> Device:
     """Select and configure this rank's device, or raise ConfigurationError. CPUs always use deterministic algorithms."""
-    vendor = vendor_of(env)
+    vendor = find_vendor(env)
     os.environ["DS_ACCELERATOR"] = vendor.device  # Otherwise DeepSpeed guesses and logs a warning.
     if vendor.plugin is not None:
         importlib.import_module(vendor.plugin)
@@ -131,16 +133,16 @@ def make_deterministic() -> None:
     torch.backends.cudnn.benchmark = False
 
 
-def join(env: RankEnv, device: Device) -> None:
+def join_process_group(env: RankEnv, device: Device) -> None:
     """Join the default process group, and set the default timeout for the groups that DeepSpeed creates later."""
     groups: Any = torch.distributed.distributed_c10d
     groups.default_pg_timeout = groups.default_pg_nccl_timeout = COLLECTIVE_TIMEOUT
-    torchrun_has_one = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    torchrun_hosts_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     store = torch.distributed.TCPStore(  # type: ignore[attr-defined]
         env.master_addr,
         env.master_port,
         env.world_size,
-        is_master=env.rank == 0 and not torchrun_has_one,
+        is_master=env.rank == 0 and not torchrun_hosts_store,
         timeout=COLLECTIVE_TIMEOUT,
         master_listen_fd=env.rendezvous_fd,
     )

@@ -29,10 +29,10 @@ class PeerDamagedError(RestoreError):
 class DivergedError(TrainerError):
     """Training has diverged and skipping steps does not help. The error carries a rollback request."""
 
-    def __init__(self, message: str, asks: "Rollback") -> None:
+    def __init__(self, message: str, rollback: "Rollback") -> None:
         super().__init__(message)
-        self.asks = asks
+        self.rollback = rollback
 
 
-class DisagreementError(TrainerError):
+class RankMismatchError(TrainerError):
     """State that must be identical on all ranks differs between them."""

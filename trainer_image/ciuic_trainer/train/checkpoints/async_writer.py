@@ -32,14 +32,14 @@ from ciuic_trainer.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.errors import DamagedError, RestoreError
 
-from .background import Background
-from .mapped_buffers import Mapped
+from .background import BackgroundTask
+from .mapped_buffers import MappedBuffers
 from .state import Snapshot, load_section
 
 _POLL_SECONDS = 0.05
 
 
-class Copy(NamedTuple):
+class PendingSnapshot(NamedTuple):
     """Holds this rank's buffer for a snapshot that all ranks have agreed to write."""
 
     reservation: Reservation
@@ -56,7 +56,7 @@ def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
         return load_section(parse_shard(pinned.payload()), "run", RunMetadata)
 
 
-class Copying:
+class SnapshotWriter:
     """Writes and reads this rank's snapshots in coordination with the other ranks."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Copying:
         env: RankEnv,
         device: torch.device,
         sender: Sender,
-        skipped: Callable[[int, str, str], None],
+        on_skipped: Callable[[int, str, str], None],
         phase: Callable[[], AbstractContextManager[None]],
     ) -> None:
         """Create a snapshot writer for this rank.
@@ -75,11 +75,11 @@ class Copying:
         self._env = env
         self._device = device
         self._sender = sender
-        self._skipped = skipped
+        self._on_skipped = on_skipped
         self._phase = phase
         self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
-        self._mapped = Mapped(device)
-        self._committing = Background("commit")
+        self._mapped = MappedBuffers(device)
+        self._commit_task = BackgroundTask("commit")
 
     def prepare(self, state: Snapshot, growth_bytes: int = 0) -> None:
         """Allocate snapshot buffers for the size of `state` plus `growth_bytes`. Raises MemoryTierFull."""
@@ -105,25 +105,25 @@ class Copying:
                 self._sender.send(RestoreFailed(self._env.rank, failure))
                 raise
 
-    def due(self, step: int, *, final: bool) -> bool:
+    def is_due(self, step: int, *, final: bool) -> bool:
         return any(
             every and (final or step % every == 0)
             for every in (self._env.checkpoint_every_steps, self._env.memory_every_steps)
         )
 
-    def reserve(self, step: int, *, final: bool, stopping: bool) -> Copy | None:
+    def reserve(self, step: int, *, final: bool, stopping: bool) -> PendingSnapshot | None:
         """Reserve a snapshot buffer on every rank, or return None on all ranks if any has no free buffer.
 
         A `final` snapshot waits for a free buffer and is uploaded. With `stopping`, the grace period limits that wait.
         An error from the background commit of the previous snapshot is raised here.
         """
-        self._committing.join()
+        self._commit_task.join()
         started = time.monotonic()
-        cadence = self._env.checkpoint_every_steps
-        persist = cadence > 0 and (final or step % cadence == 0)
-        if persist and not final and not self.all(not self._tier.upload_pending()):
+        interval_steps = self._env.checkpoint_every_steps
+        persist = interval_steps > 0 and (final or step % interval_steps == 0)
+        if persist and not final and not self.all_ranks_agree(not self._tier.upload_pending()):
             persist = False
-            self._skipped(
+            self._on_skipped(
                 step, "UploadPending", "an earlier checkpoint is still being uploaded, so this one stays in memory only"
             )
         reservation = self._reserve_on_all(persist=persist)
@@ -131,36 +131,38 @@ class Copying:
         while (
             reservation is None
             and final
-            and self.all(not stopping or time.monotonic() < started + self._env.grace_seconds)
+            and self.all_ranks_agree(not stopping or time.monotonic() < started + self._env.grace_seconds)
         ):
             with self._phase():  # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
                 time.sleep(_POLL_SECONDS)
             reservation = self._reserve_on_all(persist=persist)
         if reservation is None:
-            self._skipped(step, "NoFreeBuffer", "the snapshot was skipped because all memory tier buffers are in use")
+            self._on_skipped(
+                step, "NoFreeBuffer", "the snapshot was skipped because all memory tier buffers are in use"
+            )
             return None
-        return Copy(reservation, persist, final)
+        return PendingSnapshot(reservation, persist, final)
 
-    def write(self, copy: Copy, step: int, state: Snapshot) -> int:
+    def write(self, pending: PendingSnapshot, step: int, state: Snapshot) -> int:
         """Copy `state` to the reserved buffer and return its size in bytes. The caller may then modify the tensors."""
         shard = self._layout(state, step)
         try:
-            payload = self._fill(copy.reservation, shard, state)
+            payload = self._fill(pending.reservation, shard, state)
         except BaseException:
-            copy.reservation.close()
+            pending.reservation.close()
             raise
-        self._committing.begin(partial(self._commit, copy, CheckpointId(step, self._env.attempt), payload))
-        if copy.final:
-            self._committing.join()
+        self._commit_task.start(partial(self._commit, pending, CheckpointId(step, self._env.attempt), payload))
+        if pending.final:
+            self._commit_task.join()
         return shard.total_bytes
 
-    def all(self, ours: bool) -> bool:
+    def all_ranks_agree(self, value: bool) -> bool:
         """Return whether the value is true on every rank. All ranks must call this; a single rank needs no process group."""
         if self._env.world_size == 1:
-            return ours
-        answer = torch.tensor(int(ours), dtype=torch.int32, device=self._device)
-        torch.distributed.all_reduce(answer, op=torch.distributed.ReduceOp.MIN)
-        return bool(answer.item())
+            return value
+        vote = torch.tensor(int(value), dtype=torch.int32, device=self._device)
+        torch.distributed.all_reduce(vote, op=torch.distributed.ReduceOp.MIN)
+        return bool(vote.item())
 
     def _fill(self, reservation: Reservation, shard: ShardLayout, state: Snapshot) -> torch.Tensor:
         """Copy each tensor directly into the snapshot buffer, and return the payload as a flat uint8 tensor."""
@@ -173,21 +175,21 @@ class Copying:
             start += spec.size_bytes
         return payload
 
-    def _commit(self, copy: Copy, checkpoint: CheckpointId, payload: torch.Tensor) -> None:
+    def _commit(self, pending: PendingSnapshot, checkpoint: CheckpointId, payload: torch.Tensor) -> None:
         """Checksum and commit a snapshot on the background thread.
 
         The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on restore.
         """
-        with copy.reservation:
+        with pending.reservation:
             crc32 = zlib.crc32(payload.numpy().data)
             self._tier.commit(
-                copy.reservation, checkpoint, persist=copy.persist, size_bytes=payload.nbytes, crc32=crc32
+                pending.reservation, checkpoint, persist=pending.persist, size_bytes=payload.nbytes, crc32=crc32
             )
-        self._sender.send(CheckpointWritten(self._env.rank, checkpoint, copy.persist))
+        self._sender.send(CheckpointWritten(self._env.rank, checkpoint, pending.persist))
 
     def _reserve_on_all(self, *, persist: bool) -> Reservation | None:
         reservation = self._tier.reserve(persist=persist)
-        if self.all(reservation is not None):
+        if self.all_ranks_agree(reservation is not None):
             return reservation
         if reservation is not None:
             reservation.close()

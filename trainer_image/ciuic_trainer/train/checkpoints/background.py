@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 
 
-class Background:
+class BackgroundTask:
     """Runs one task at a time on a thread. A normal process exit waits for the task."""
 
     def __init__(self, name: str) -> None:
@@ -14,9 +14,9 @@ class Background:
         self._error: BaseException | None = None
         atexit.register(self.join)  # The trainer exits with os._exit, which does not wait for threads.
 
-    def begin(self, work: Callable[[], None]) -> None:
+    def start(self, work: Callable[[], None]) -> None:
         self.join()
-        self._thread = threading.Thread(target=self._do, args=(work,), name=self._name)
+        self._thread = threading.Thread(target=self._run, args=(work,), name=self._name)
         self._thread.start()
 
     def join(self) -> None:
@@ -28,7 +28,7 @@ class Background:
         if error is not None:
             raise error
 
-    def _do(self, work: Callable[[], None]) -> None:
+    def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
         except BaseException as error:  # noqa: BLE001 - raised by `join`

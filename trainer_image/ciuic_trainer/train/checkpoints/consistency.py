@@ -14,33 +14,33 @@ import torch.distributed
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.base.errors import DisagreementError
+from ciuic_trainer.train.base.errors import RankMismatchError
 from ciuic_trainer.train.engine.adapter import Engine
 
-from .state import TrainState, buffers
+from .state import TrainState, get_persistent_buffers
 
 _SIGN = 1 << 63
 
 
-def require(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
+def require_consistent_ranks(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
     """Raise RankMismatchError on every rank if replicated state differs between ranks. All ranks must call this."""
-    ours = {
+    local_digests = {
         "configuration": _digest(training.model_dump_json().encode()),
         "training state": _digest(msgspec.json.encode(train)),
     }
-    for name, buffer in buffers(engine).items():
-        ours[name] = _digest(buffer.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
-    numbers = torch.tensor([value - _SIGN for value in ours.values()], dtype=torch.int64, device=device.torch)
-    ranks = [torch.empty_like(numbers) for _ in range(torch.distributed.get_world_size())]
-    torch.distributed.all_gather(ranks, numbers)
-    found = dict(zip(ours, zip(*(digests.tolist() for digests in ranks), strict=True), strict=True))
-    if sentence := disagreement(found):
-        raise DisagreementError(f"step {train.step}: {sentence}")
+    for name, buffer in get_persistent_buffers(engine).items():
+        local_digests[name] = _digest(buffer.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
+    encoded = torch.tensor([value - _SIGN for value in local_digests.values()], dtype=torch.int64, device=device.torch)
+    ranks = [torch.empty_like(encoded) for _ in range(torch.distributed.get_world_size())]
+    torch.distributed.all_gather(ranks, encoded)
+    digests_by_name = dict(zip(local_digests, zip(*(digests.tolist() for digests in ranks), strict=True), strict=True))
+    if message := describe_mismatch(digests_by_name):
+        raise RankMismatchError(f"step {train.step}: {message}")
 
 
-def disagreement(found: Mapping[str, Sequence[int]]) -> str | None:
+def describe_mismatch(digests_by_name: Mapping[str, Sequence[int]]) -> str | None:
     """Describe the first entry whose per-rank digests differ, or return None if all ranks agree."""
-    for name, digests in found.items():
+    for name, digests in digests_by_name.items():
         common, _ = max(Counter(digests).items(), key=lambda item: (item[1], -digests.index(item[0])))
         if others := [str(rank) for rank, digest in enumerate(digests) if digest != common]:
             return (

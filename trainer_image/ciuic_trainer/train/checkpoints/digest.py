@@ -16,7 +16,7 @@ _MASK64 = (1 << 64) - 1
 
 
 @dataclass(frozen=True)
-class Piece:
+class Segment:
     """Locates a contiguous range of a named tensor inside a flat tensor."""
 
     name: str
@@ -28,23 +28,25 @@ class Piece:
 
 
 @torch.no_grad()
-def digest(flat: torch.Tensor, pieces: Sequence[Piece]) -> int:
+def compute_digest(flat: torch.Tensor, segments: Sequence[Segment]) -> int:
     """Return the 64-bit digest of the given segments of `flat`, an fp32 tensor of shape (elements,)."""
     bits = flat.view(torch.int32)
-    places = torch.arange(min(_CHUNK, max((piece.size for piece in pieces), default=0)), device=flat.device)
+    indices = torch.arange(min(_CHUNK, max((segment.size for segment in segments), default=0)), device=flat.device)
     sums = []
-    for piece in pieces:
-        for low in range(0, piece.size, _CHUNK):
-            size = min(_CHUNK, piece.size - low)
-            chunk = bits[piece.offset + low : piece.offset + low + size].long()
-            at_first_place = (piece.start + low + 1) * chunk.sum()
-            weighted = at_first_place + chunk.mul_(places[:size]).sum()  # torch.dot has no integer GPU kernel.
-            sums.append(weighted * (zlib.crc32(piece.name.encode()) | 1))
+    for segment in segments:
+        for low in range(0, segment.size, _CHUNK):
+            size = min(_CHUNK, segment.size - low)
+            chunk = bits[segment.offset + low : segment.offset + low + size].long()
+            offset_term = (segment.start + low + 1) * chunk.sum()
+            weighted = offset_term + chunk.mul_(indices[:size]).sum()  # torch.dot has no integer GPU kernel.
+            sums.append(weighted * (zlib.crc32(segment.name.encode()) | 1))
     return int(torch.stack(sums).sum().item()) & _MASK64 if sums else 0
 
 
-def whole(ours: Mapping[str, int], device: torch.device) -> dict[str, int]:
+def reduce_digests(local_digests: Mapping[str, int], device: torch.device) -> dict[str, int]:
     """Sum per-rank digests into global digests. All ranks must call this with the same keys."""
-    totals = torch.tensor([part - (part >> 63 << 64) for part in ours.values()], dtype=torch.int64, device=device)
+    totals = torch.tensor(
+        [part - (part >> 63 << 64) for part in local_digests.values()], dtype=torch.int64, device=device
+    )
     torch.distributed.all_reduce(totals)  # Overflow is intended: the digest is modulo 2^64.
-    return {name: int(total) & _MASK64 for name, total in zip(ours, totals, strict=True)}
+    return {name: int(total) & _MASK64 for name, total in zip(local_digests, totals, strict=True)}

@@ -14,14 +14,14 @@ from ciuic_trainer.train.base.errors import DivergedError, RestoreError
 from ciuic_trainer.train.engine.adapter import Engine
 from ciuic_trainer.train.metrics.evaluate import is_better
 from ciuic_trainer.train.metrics.log import Log
-from ciuic_trainer.train.optim.guards import back
+from ciuic_trainer.train.optim.guards import build_rollback
 
-from .async_writer import Copying
-from .consistency import require
-from .state import TrainState, finite, restore, snapshot
+from .async_writer import SnapshotWriter
+from .consistency import require_consistent_ranks
+from .state import TrainState, is_state_finite, restore_snapshot, take_snapshot
 
 
-class Checkpoints:
+class CheckpointManager:
     def __init__(
         self,
         env: RankEnv,
@@ -40,8 +40,10 @@ class Checkpoints:
         self._run = run
         self._sender = sender
         self._log = log
-        self._copying = Copying(env, device.torch, sender, self._say, partial(progress.within, Phase.CHECKPOINT))
-        self._copying.prepare(snapshot(engine, TrainState(), device, run))
+        self._writer = SnapshotWriter(
+            env, device.torch, sender, self._report_skipped, partial(progress.within, Phase.CHECKPOINT)
+        )
+        self._writer.prepare(take_snapshot(engine, TrainState(), device, run))
 
     def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
         """Load a checkpoint and return the loop state and whether the RNG state was restored. Raises RestoreError.
@@ -49,16 +51,16 @@ class Checkpoints:
         The RNG state is not restored after a change of world size.
         """
         started = time.monotonic()
-        with self._copying.read(checkpoint) as shard:
-            train = restore(shard, self._engine, self._device, self._run)
+        with self._writer.read(checkpoint) as shard:
+            train = restore_snapshot(shard, self._engine, self._device, self._run)
             has_generators = bool(shard.state["rng"])
         if train.step != checkpoint.step:
             raise RestoreError(f"checkpoint {checkpoint} holds the state of step {train.step}")
-        self._log.record("restore", checkpoint=str(checkpoint), milliseconds=_milliseconds(started))
+        self._log.record("restore", checkpoint=str(checkpoint), milliseconds=_elapsed_milliseconds(started))
         return train, has_generators
 
-    def due(self, step: int, *, final: bool) -> bool:
-        return self._copying.due(step, final=final)
+    def is_due(self, step: int, *, final: bool) -> bool:
+        return self._writer.is_due(step, final=final)
 
     def save(self, train: TrainState, *, final: bool, stopping: bool) -> None:
         """Check the training state and write a snapshot. See `SnapshotWriter.reserve` for `final` and `stopping`.
@@ -67,37 +69,37 @@ class Checkpoints:
         Raises DivergedError if the state is not finite, or RankMismatchError if it differs between ranks.
         """
         started = time.monotonic()
-        if not self._copying.all(finite(self._engine)):
-            why = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
-            raise DivergedError(why, back(train.guard.newest, train.consumed_samples, why))
-        require(self._engine, train, self._training, self._device)
-        copy = self._copying.reserve(train.step, final=final, stopping=stopping)
-        if copy is None:
+        if not self._writer.all_ranks_agree(is_state_finite(self._engine)):
+            message = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
+            raise DivergedError(message, build_rollback(train.guard.latest_step, train.consumed_samples, message))
+        require_consistent_ranks(self._engine, train, self._training, self._device)
+        pending = self._writer.reserve(train.step, final=final, stopping=stopping)
+        if pending is None:
             return
-        if copy.persist:
-            note_best(train, CheckpointId(train.step, self._env.attempt))
-        state = snapshot(self._engine, train, self._device, self._run)
-        size_bytes = self._copying.write(copy, train.step, state)
+        if pending.persist:
+            update_best_checkpoint(train, CheckpointId(train.step, self._env.attempt))
+        state = take_snapshot(self._engine, train, self._device, self._run)
+        size_bytes = self._writer.write(pending, train.step, state)
         self._log.record(
             "checkpoint",
             step=train.step,
-            persist=copy.persist,
+            persist=pending.persist,
             bytes=size_bytes,
-            milliseconds=_milliseconds(started),
+            milliseconds=_elapsed_milliseconds(started),
             parameters_digest=f"{state.state['digests']['parameters']:016x}",
         )
 
-    def _say(self, step: int, reason: str, message: str) -> None:
+    def _report_skipped(self, step: int, reason: str, message: str) -> None:
         self._sender.send(RankWarning(self._env.rank, reason, f"Step {step}: {message}."))
         self._log.record("checkpoint-skipped", step=step, reason=reason)
-        self._log.say(f"step {step}: {message}")
+        self._log.info(f"step {step}: {message}")
 
 
-def note_best(train: TrainState, checkpoint: CheckpointId) -> None:
+def update_best_checkpoint(train: TrainState, checkpoint: CheckpointId) -> None:
     loss = train.eval_loss
-    if train.evaluated_at == train.step and loss is not None and is_better(loss, train.best_checkpoint_loss):
+    if train.last_eval_step == train.step and loss is not None and is_better(loss, train.best_checkpoint_loss):
         train.best_checkpoint, train.best_checkpoint_loss = checkpoint, loss
 
 
-def _milliseconds(started: float) -> float:
+def _elapsed_milliseconds(started: float) -> float:
     return round((time.monotonic() - started) * 1000, 3)

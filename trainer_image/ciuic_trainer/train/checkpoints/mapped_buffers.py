@@ -7,7 +7,7 @@ import torch
 from ciuic_trainer.checkpointing.memory_tier import HEADER_BYTES, Reservation
 
 
-class Mapped:
+class MappedBuffers:
     """Caches the memory mapping of each snapshot buffer, because the first page faults cost as much as several copies."""
 
     def __init__(self, device: torch.device) -> None:
@@ -30,8 +30,8 @@ class Mapped:
         """Pin or unpin host memory for faster CUDA copies. A failure is ignored, because it only makes copies slower."""
         if self._device.type != "cuda":
             return
-        runtime, place = torch.cuda.cudart(), area.data_ptr()  # type: ignore[no-untyped-call]
-        error = runtime.cudaHostRegister(place, area.nbytes, 0) if locked else runtime.cudaHostUnregister(place)
+        runtime, address = torch.cuda.cudart(), area.data_ptr()  # type: ignore[no-untyped-call]
+        error = runtime.cudaHostRegister(address, area.nbytes, 0) if locked else runtime.cudaHostUnregister(address)
         if int(error):
             with suppress(RuntimeError):
                 torch.ones(1, device=self._device)  # Clear the error, which CUDA reports again on the next kernel.

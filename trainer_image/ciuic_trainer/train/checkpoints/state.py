@@ -25,12 +25,12 @@ from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.base.errors import DamagedError, PeerDamagedError, RestoreError
 from ciuic_trainer.train.data.mixture import Mixture
 from ciuic_trainer.train.engine.adapter import Engine, partition_size
-from ciuic_trainer.train.model.zero_partition import partition, whole_shape
-from ciuic_trainer.train.optim.dynamic_accumulation import LoadState
+from ciuic_trainer.train.model.zero_partition import full_shape, partition_range
+from ciuic_trainer.train.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.train.optim.guards import GuardState
-from ciuic_trainer.train.optim.reduce_on_plateau import Annealing
+from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
 
-from .digest import Piece, digest, whole
+from .digest import Segment, compute_digest, reduce_digests
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 KINDS = ("parameters", *MOMENTS)
@@ -54,9 +54,9 @@ class TrainState(msgspec.Struct, kw_only=True):
     samples_per_step: int = 0
     """The configured global batch size, before any adjustment of gradient accumulation."""
     skipped_steps: int = 0
-    evaluated_at: int | None = msgspec.field(default=None, name="last_eval_step")
+    last_eval_step: int | None = msgspec.field(default=None, name="last_eval_step")
     eval_loss: float | None = None
-    held_out_samples: int = msgspec.field(default=0, name="eval_samples")
+    eval_samples: int = msgspec.field(default=0, name="eval_samples")
     """The number of samples on which the evaluation losses were measured, or 0 if unknown."""
     best_eval_loss: float | None = None
     best_eval_step: int | None = None
@@ -64,8 +64,8 @@ class TrainState(msgspec.Struct, kw_only=True):
     """The uploaded checkpoint with the lowest evaluation loss. Retention never deletes it."""
     best_checkpoint_loss: float | None = None
     mixture: Mixture = Mixture()
-    annealing: Annealing = msgspec.field(default=Annealing(), name="reduce_on_plateau")
-    load: LoadState = msgspec.field(default=LoadState(), name="dynamic_accumulation")
+    reduce_on_plateau: PlateauState = msgspec.field(default=PlateauState(), name="reduce_on_plateau")
+    dynamic_accumulation: AccumulationState = msgspec.field(default=AccumulationState(), name="dynamic_accumulation")
     guard: GuardState = GuardState()
 
 
@@ -86,9 +86,9 @@ class Snapshot:
         return self.raw(spec).cpu().numpy().data
 
 
-def snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
+def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata | None) -> Snapshot:
     """Collect this rank's state for a checkpoint. `run` is None for a custom script."""
-    rng_tensors, rng_state = random_generators(device)
+    rng_tensors, rng_state = capture_rng_state(device)
     state = {
         "run": msgspec.to_builtins(run),
         "train": msgspec.to_builtins(train),
@@ -97,35 +97,35 @@ def snapshot(engine: Engine, train: TrainState, device: Device, run: RunMetadata
         "loss_scale": engine.loss_scale_state(),
         "layout": _layout(engine),
         "rng": rng_state,
-        "digests": digests(engine),
+        "digests": compute_state_digests(engine),
     }
     return Snapshot({**_tensors(engine), **rng_tensors}, state)
 
 
-def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | None) -> TrainState:
+def restore_snapshot(shard: Shard, engine: Engine, device: Device, run: RunMetadata | None) -> TrainState:
     """Load a checkpoint shard into the engine and return the loop state. Raises RestoreError if incompatible or damaged."""
     state = shard.state
     if run is not None:
         _require_compatible(load_section(shard, "run", RunMetadata), run)
     train = load_section(shard, "train", TrainState)
-    ours = buffers(engine)
-    generators = random_generators(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
-    expected = {*_partitioned_names(len(state["layout"])), *ours, *generators}
+    model_buffers = get_persistent_buffers(engine)
+    generators = capture_rng_state(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
+    expected = {*_partitioned_names(len(state["layout"])), *model_buffers, *generators}
     if missing := sorted(expected ^ shard.specs.keys()):
         raise RestoreError(f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}")
     with engine.overwrite_master_weights():
         _restore_partitions(shard, engine)
-    for name, buffer in ours.items():
+    for name, buffer in model_buffers.items():
         buffer.data.copy_(_from_bytes(shard.data(name), buffer.dtype).reshape(buffer.shape))
     for group in engine.sub_groups():
         group.adam_state["step"].fill_(state["optimizer_step"])
     engine.load_loss_scale_state(state["loss_scale"])
     engine.load_counters(state["engine"])
     if generators:
-        restore_random_generators(shard, device)
-    came, saved = digests(engine), state["digests"]
-    if whole(came, device.torch) != whole(saved, device.torch):
-        if came == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
+        restore_rng_state(shard, device)
+    restored, saved = compute_state_digests(engine), state["digests"]
+    if reduce_digests(restored, device.torch) != reduce_digests(saved, device.torch):
+        if restored == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
             raise PeerDamagedError("the checkpoint shard of another rank differs from what was saved")
         raise DamagedError(
             "the restored parameters or optimizer state differ from what was saved, although the shard's checksum is valid"
@@ -133,49 +133,49 @@ def restore(shard: Shard, engine: Engine, device: Device, run: RunMetadata | Non
     return train
 
 
-def finite(engine: Engine) -> bool:
+def is_state_finite(engine: Engine) -> bool:
     """Return whether this rank's parameters and Adam moments are all finite. Testing their sums avoids allocating masks."""
-    return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned(engine).values())
+    return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned_tensors(engine).values())
 
 
 def _restore_partitions(shard: Shard, engine: Engine) -> None:
     """Load weights and Adam moments one parameter at a time, because the sub-groups may have changed since the save."""
-    ours, saved = _layout(engine), shard.state["layout"]
-    shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (ours, saved))
+    current, saved = _layout(engine), shard.state["layout"]
+    shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (current, saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
         raise RestoreError(
             f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in the"
             f" checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters differ"
         )
-    targets = {place.parameter: place for place in iter_partitions(ours, shard.identity.world_size)}
-    tensors = _partitioned(engine)
+    targets = {location.parameter: location for location in iter_partitions(current, shard.identity.world_size)}
+    tensors = _partitioned_tensors(engine)
     for kind in KINDS:
-        for number, group in enumerate(saved):
-            flat = _from_bytes(shard.data(f"{kind}.{number}"), torch.float32)
-            for place in iter_partitions([group], shard.identity.world_size):
-                target = targets[place.parameter]
-                values = flat[place.offset : place.offset + place.size]
+        for index, group in enumerate(saved):
+            flat = _from_bytes(shard.data(f"{kind}.{index}"), torch.float32)
+            for location in iter_partitions([group], shard.identity.world_size):
+                target = targets[location.parameter]
+                values = flat[location.offset : location.offset + location.size]
                 tensors[f"{kind}.{target.group}"].data[target.offset : target.offset + target.size] = values
 
 
 def _tensors(engine: Engine) -> dict[str, torch.Tensor]:
-    return {**_partitioned(engine), **buffers(engine)}
+    return {**_partitioned_tensors(engine), **get_persistent_buffers(engine)}
 
 
-def _partitioned(engine: Engine) -> dict[str, torch.Tensor]:
+def _partitioned_tensors(engine: Engine) -> dict[str, torch.Tensor]:
     tensors = {}
-    for number, group in enumerate(engine.sub_groups()):
-        tensors[f"parameters.{number}"] = group.master_weights
+    for index, group in enumerate(engine.sub_groups()):
+        tensors[f"parameters.{index}"] = group.master_weights
         for moment in MOMENTS:
-            tensors[f"{moment}.{number}"] = group.adam_state[moment]
+            tensors[f"{moment}.{index}"] = group.adam_state[moment]
     return tensors
 
 
 def _partitioned_names(groups: int) -> list[str]:
-    return [f"{kind}.{number}" for kind in KINDS for number in range(groups)]
+    return [f"{kind}.{index}" for kind in KINDS for index in range(groups)]
 
 
-def buffers(engine: Engine) -> dict[str, torch.Tensor]:
+def get_persistent_buffers(engine: Engine) -> dict[str, torch.Tensor]:
     persistent = engine.module.state_dict(keep_vars=True).keys()
     return {f"buffer.{name}": buffer for name, buffer in engine.module.named_buffers() if name in persistent}
 
@@ -189,32 +189,32 @@ def _optimizer_step(engine: Engine) -> float:
 def _layout(engine: Engine) -> Layout:
     """List the names and shapes of each sub-group's parameters, which locates any element in any shard."""
     return [
-        [[name, list(whole_shape(parameter))] for name, parameter in group.parameters.items()]
+        [[name, list(full_shape(parameter))] for name, parameter in group.parameters.items()]
         for group in engine.sub_groups()
     ]
 
 
-def digests(engine: Engine) -> dict[str, int]:
+def compute_state_digests(engine: Engine) -> dict[str, int]:
     """Return the digests of this rank's partitions of the parameters and of both Adam moments."""
-    tensors = _partitioned(engine)
+    tensors = _partitioned_tensors(engine)
     totals = dict.fromkeys(KINDS, 0)
-    for number, group in enumerate(engine.sub_groups()):
-        pieces, offset = [], 0
+    for index, group in enumerate(engine.sub_groups()):
+        segments, offset = [], 0
         for name, parameter in group.parameters.items():
-            start, real = partition(parameter)
-            pieces.append(Piece(name, offset, start, real))
+            start, length = partition_range(parameter)
+            segments.append(Segment(name, offset, start, length))
             offset += partition_size(parameter)
         for kind in totals:
-            totals[kind] = (totals[kind] + digest(tensors[f"{kind}.{number}"], pieces)) % 2**64
+            totals[kind] = (totals[kind] + compute_digest(tensors[f"{kind}.{index}"], segments)) % 2**64
     return totals
 
 
-def random_generators(device: Device) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
-    version, words, gauss = random.getstate()
+def capture_rng_state(device: Device) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
+    version, python_state, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     tensors = {
         "rng.torch": torch.get_rng_state(),
-        "rng.python": torch.tensor(words, dtype=torch.int64),
+        "rng.python": torch.tensor(python_state, dtype=torch.int64),
         "rng.numpy": torch.from_numpy(np.asarray(keys, dtype=np.int64)),
     }
     if not device.is_cpu:
@@ -222,7 +222,7 @@ def random_generators(device: Device) -> tuple[dict[str, torch.Tensor], dict[str
     return tensors, {"python": [version, gauss], "numpy": [int(position), int(has_gauss), float(cached)]}
 
 
-def restore_random_generators(shard: Shard, device: Device) -> None:
+def restore_rng_state(shard: Shard, device: Device) -> None:
     version, gauss = shard.state["rng"]["python"]
     random.setstate((version, tuple(_from_bytes(shard.data("rng.python"), torch.int64).tolist()), gauss))
     keys = _from_bytes(shard.data("rng.numpy"), torch.int64).numpy().astype(np.uint32)

@@ -11,7 +11,7 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 
-def shares(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
+def compute_rank_batch_sizes(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
     """Return each rank's micro-batch size. `speeds` holds the measurements for training.autoRankWeights, if enabled."""
     weights = speeds or training.rank_weights or (1,) * world_size
     if len(weights) != world_size:

@@ -60,24 +60,24 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return f"{zlib.crc32(msgspec.json.encode(self)):08x}"
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(directory: Path) -> Manifest:
     try:
-        return parse_manifest((folder / MANIFEST).read_bytes(), str(folder / MANIFEST))
+        return parse_manifest((directory / MANIFEST).read_bytes(), str(directory / MANIFEST))
     except OSError as error:
         raise ConfigurationError(
-            f"training.data.path: {folder / MANIFEST} cannot be read ({error.strerror});"
+            f"training.data.path: {directory / MANIFEST} cannot be read ({error.strerror});"
             " create the dataset with `ciuic-tokenize TEXT... DIRECTORY`"
         ) from error
 
 
-def parse_manifest(data: bytes, where: str) -> Manifest:
+def parse_manifest(data: bytes, location: str) -> Manifest:
     try:
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.DecodeError as error:
-        raise ConfigurationError(f"training.data.path: {where} is not a token manifest: {error}") from error
+        raise ConfigurationError(f"training.data.path: {location} is not a token manifest: {error}") from error
     if (manifest.format, manifest.dtype) != (FORMAT, DTYPE):
         raise ConfigurationError(
-            f"training.data.path: {where} has format {manifest.format!r} with {manifest.dtype!r} tokens;"
+            f"training.data.path: {location} has format {manifest.format!r} with {manifest.dtype!r} tokens;"
             f" this version requires {FORMAT!r} with {DTYPE!r}; recreate the dataset with `ciuic-tokenize`"
         )
     return manifest
@@ -92,11 +92,11 @@ class TokenFiles(Protocol):
     def tokens(self, shard: Shard) -> Tokens:
         """Return a shard's tokens, of shape (tokens,), blocking until the shard is available."""
 
-    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
         """Announce which shards of the split are read next, in approximate order. Its other shards may be released."""
 
 
-def longest_sample(sources: Sequence[TokenFiles], splits: Sequence[Split]) -> int:
+def max_sequence_length(sources: Sequence[TokenFiles], splits: Sequence[Split]) -> int:
     """Return the largest sequence length for which every source has at least one sample in every given split."""
     return min(
         max((shard.tokens - 1 for shard in files.manifest.shards if shard.split == split), default=0)
@@ -114,7 +114,7 @@ class TokenSplit:
         split: Split,
         length: int,
         *,
-        needed: bool = True,
+        required: bool = True,
         progress: ProgressWriter | None = None,
     ) -> None:
         """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
@@ -134,7 +134,7 @@ class TokenSplit:
         """The number of samples in each shard, indexed by source and then by shard."""
         self._ends = list(itertools.accumulate(itertools.chain(*self.sizes)))
         empty = [files for files, sizes in zip(sources, self.sizes, strict=True) if not sizes]
-        if needed and empty:
+        if required and empty:
             raise ConfigurationError(
                 f"training.data.path: {empty[0].name} has no {split} shard longer than training.sequenceLength ="
                 f" {length} tokens; lower sequenceLength or add more text"
@@ -146,9 +146,9 @@ class TokenSplit:
 
     def __getitem__(self, sample: int) -> Tokens:
         """Return the tokens of one sample, of shape (length + 1,)."""
-        number = self.shard(sample)
-        start = (sample - (self._ends[number - 1] if number else 0)) * self._length
-        files, shard = self._shards[number]
+        index = self.find_shard(sample)
+        start = (sample - (self._ends[index - 1] if index else 0)) * self._length
+        files, shard = self._shards[index]
         return files.tokens(shard)[start : start + self._length + 1]
 
     def read(self, samples: Sequence[int]) -> npt.NDArray[np.int64]:
@@ -156,22 +156,22 @@ class TokenSplit:
         with self._progress.within(Phase.DATA) if self._progress is not None else nullcontext():
             return np.array([self[sample] for sample in samples], dtype=np.int64)
 
-    def shard(self, sample: int) -> int:
+    def find_shard(self, sample: int) -> int:
         """Return the index, counted across all sources, of the shard that contains a sample."""
         return bisect.bisect_right(self._ends, sample)
 
-    def expect(self, numbers: Sequence[int]) -> None:
+    def prefetch(self, indices: Sequence[int]) -> None:
         """Request the shards that are read next, most urgent first. Only requested shards are downloaded and can be read."""
-        wanted = [self._shards[number] for number in numbers]
+        requested = [self._shards[index] for index in indices]
         for source in self._sources:
-            source.expect(self._split, [shard for files, shard in wanted if files is source])
+            source.prefetch(self._split, [shard for files, shard in requested if files is source])
 
 
-def batch(split: TokenSplit, order: SampleOrder, first_place: int, count: int) -> npt.NDArray[np.int64]:
+def read_batch(split: TokenSplit, order: SampleOrder, first_position: int, count: int) -> npt.NDArray[np.int64]:
     """Read `count` consecutive samples of the shuffled order into an array of shape (count, length + 1)."""
-    samples = [order.sample(place) for place in range(first_place, first_place + count)]
-    ahead = order.ahead(first_place)
+    samples = [order.sample(position) for position in range(first_position, first_position + count)]
+    upcoming = order.upcoming_shards(first_position)
     # A batch can extend past the prefetched windows if they are short.
-    beyond = [shard for shard in map(split.shard, samples) if shard not in ahead]
-    split.expect(tuple(dict.fromkeys((*beyond, *ahead))))
+    beyond = [shard for shard in map(split.find_shard, samples) if shard not in upcoming]
+    split.prefetch(tuple(dict.fromkeys((*beyond, *upcoming))))
     return split.read(samples)

@@ -16,46 +16,46 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the weights of the data sources and the position at which they took effect. It is stored in checkpoints."""
 
     weights: tuple[int, ...] = (1,)
-    since: int = msgspec.field(default=0, name="start_cursor")
+    start_cursor: int = msgspec.field(default=0, name="start_cursor")
     """The data cursor at which the current weights took effect."""
-    taken: tuple[int, ...] = msgspec.field(default=(0,), name="consumed_per_source")
+    consumed_per_source: tuple[int, ...] = msgspec.field(default=(0,), name="consumed_per_source")
     """The number of samples consumed from each source before the current weights took effect."""
 
-    def locate(self, place: int) -> tuple[int, int]:
+    def locate(self, position: int) -> tuple[int, int]:
         """Map a global sample position to a source index and a position within that source."""
-        pattern = _pattern(self.weights)
-        rounds, index = divmod(place - self.since, len(pattern.sources))
+        pattern = _build_pattern(self.weights)
+        rounds, index = divmod(position - self.start_cursor, len(pattern.sources))
         source = pattern.sources[index]
-        places = pattern.places[source]
-        return source, self.taken[source] + rounds * len(places) + bisect_left(places, index)
+        positions = pattern.positions[source]
+        return source, self.consumed_per_source[source] + rounds * len(positions) + bisect_left(positions, index)
 
-    def until(self, place: int) -> tuple[int, ...]:
+    def consumed_before(self, position: int) -> tuple[int, ...]:
         """Return the number of samples consumed from each source before a global position."""
-        pattern = _pattern(self.weights)
-        rounds, index = divmod(place - self.since, len(pattern.sources))
+        pattern = _build_pattern(self.weights)
+        rounds, index = divmod(position - self.start_cursor, len(pattern.sources))
         return tuple(
-            taken + rounds * len(places) + bisect_left(places, index)
-            for taken, places in zip(self.taken, pattern.places, strict=True)
+            consumed + rounds * len(positions) + bisect_left(positions, index)
+            for consumed, positions in zip(self.consumed_per_source, pattern.positions, strict=True)
         )
 
-    def changed(self, weights: Sequence[int], place: int) -> "Mixture":
+    def with_weights(self, weights: Sequence[int], position: int) -> "Mixture":
         """Return a data mixture that uses the given source weights from `position` onward."""
         if tuple(weights) == self.weights:
             return self
-        taken = self.until(place) if len(weights) == len(self.weights) else (0,) * len(weights)
-        return Mixture(weights=tuple(weights), since=place, taken=taken)
+        consumed = self.consumed_before(position) if len(weights) == len(self.weights) else (0,) * len(weights)
+        return Mixture(weights=tuple(weights), start_cursor=position, consumed_per_source=consumed)
 
 
 class _Pattern(msgspec.Struct, frozen=True):
     sources: tuple[int, ...]
-    places: tuple[tuple[int, ...], ...]
+    positions: tuple[tuple[int, ...], ...]
     """The positions that each source occupies in the repeating pattern."""
 
 
 @lru_cache(maxsize=8)
-def _pattern(weights: tuple[int, ...]) -> _Pattern:
+def _build_pattern(weights: tuple[int, ...]) -> _Pattern:
     shares = [weight // gcd(*weights) for weight in weights]
-    even = sorted(((2 * n + 1) / share, source) for source, share in enumerate(shares) for n in range(share))
-    sources = tuple(source for _, source in even)
-    places = tuple(tuple(n for n, one in enumerate(sources) if one == source) for source in range(len(weights)))
-    return _Pattern(sources, places)
+    interleaved = sorted(((2 * n + 1) / share, source) for source, share in enumerate(shares) for n in range(share))
+    sources = tuple(source for _, source in interleaved)
+    positions = tuple(tuple(n for n, owner in enumerate(sources) if owner == source) for source in range(len(weights)))
+    return _Pattern(sources, positions)

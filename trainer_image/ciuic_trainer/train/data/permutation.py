@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 _ROUNDS = 6
-_RUN = 1024
+_BLOCK_SIZE = 1024
 _MASK64 = (1 << 64) - 1
 
 Numbers = npt.NDArray[np.uint64]
@@ -26,14 +26,16 @@ class Permutation:
     def __call__(self, index: int) -> int:
         if not 0 <= index < self.size:
             raise IndexError(f"{index} is not in [0, {self.size})")
-        run, place = divmod(index, _RUN)
-        if run not in self._runs:
-            self._runs.clear()
-            self._runs[run] = self._permuted(run * _RUN, min((run + 1) * _RUN, self.size))
-        return self._runs[run][place]
+        block, offset = divmod(index, _BLOCK_SIZE)
+        if block not in self._block_cache:
+            self._block_cache.clear()
+            self._block_cache[block] = self._permute_range(
+                block * _BLOCK_SIZE, min((block + 1) * _BLOCK_SIZE, self.size)
+            )
+        return self._block_cache[block][offset]
 
     @cached_property
-    def _runs(self) -> dict[int, list[int]]:
+    def _block_cache(self) -> dict[int, list[int]]:
         """Cache the most recently used block of permuted indices."""
         return {}
 
@@ -42,13 +44,13 @@ class Permutation:
         """Derive one key for each Feistel round."""
         return _mix(np.array([(self.key + number) & _MASK64 for number in range(_ROUNDS)], dtype=np.uint64))
 
-    def _permuted(self, first: int, end: int) -> list[int]:
+    def _permute_range(self, first: int, end: int) -> list[int]:
         half_bits = np.uint64(max(1, ((self.size - 1).bit_length() + 1) // 2))
         numbers = self._feistel(np.arange(first, end, dtype=np.uint64), half_bits)
         while (outside := numbers >= self.size).any():
             numbers[outside] = self._feistel(numbers[outside], half_bits)
-        found: list[int] = numbers.tolist()
-        return found
+        indices: list[int] = numbers.tolist()
+        return indices
 
     def _feistel(self, numbers: Numbers, half_bits: np.uint64) -> Numbers:
         mask = (np.uint64(1) << half_bits) - np.uint64(1)

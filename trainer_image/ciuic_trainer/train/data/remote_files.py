@@ -11,7 +11,7 @@ S3 = "s3://"
 _POLL_SECONDS = 0.05
 
 
-def folder_of(env: RankEnv, field: str, url: str) -> Path:
+def require_download_dir(env: RankEnv, field: str, url: str) -> Path:
     """Return the directory into which the agent downloads S3 files. Raises ConfigurationError in a standalone run."""
     if env.data_dir is None:
         raise ConfigurationError(
@@ -21,11 +21,11 @@ def folder_of(env: RankEnv, field: str, url: str) -> Path:
     return env.data_dir
 
 
-def wait(folder: Path, name: str, field: str) -> Path:
+def wait_for_download(directory: Path, name: str, field: str) -> Path:
     """Wait until the agent has downloaded a file and return its path. Raises ConfigurationError on a permanent failure."""
-    path = folder / name
+    path = directory / name
     while not path.exists():
-        problem = data_requests.read_problem(folder, name)
+        problem = data_requests.read_problem(directory, name)
         if problem is not None and problem.permanent:
             raise ConfigurationError(f"{field}: {problem.message}")
         time.sleep(_POLL_SECONDS)

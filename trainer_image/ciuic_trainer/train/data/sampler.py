@@ -31,7 +31,7 @@ class Window:
     permutation: Permutation
 
 
-class Walk:
+class SourceSampler:
     """Shuffles the samples of one data source, differently in each epoch."""
 
     def __init__(self, sizes: Sequence[int], seed: int, window_shards: int = WINDOW_SHARDS) -> None:
@@ -45,28 +45,28 @@ class Walk:
         self.shards = len(sizes)
 
     def sample(self, epoch: int, index: int) -> int:
-        window = self.windows(epoch)[self._number(epoch, index)]
-        place = window.permutation(index - window.first)
-        shard = bisect_right(window.ends, place)
-        return self._starts[window.shards[shard]] + place - (window.ends[shard - 1] if shard else 0)
+        window = self.windows(epoch)[self._window_index(epoch, index)]
+        position = window.permutation(index - window.first)
+        shard = bisect_right(window.ends, position)
+        return self._starts[window.shards[shard]] + position - (window.ends[shard - 1] if shard else 0)
 
-    def ahead(self, epoch: int, index: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    def upcoming_shards(self, epoch: int, index: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return the shards of the shuffle window that contains `index`, and those of the next window."""
-        number = self._number(epoch, index)
+        number = self._window_index(epoch, index)
         windows = self.windows(epoch)
-        after = windows[number + 1] if number + 1 < len(windows) else self.windows(epoch + 1)[0]
-        return windows[number].shards, after.shards
+        next_window = windows[number + 1] if number + 1 < len(windows) else self.windows(epoch + 1)[0]
+        return windows[number].shards, next_window.shards
 
     def windows(self, epoch: int) -> tuple[Window, ...]:
         if epoch not in self._epochs:
             self._epochs = {known: self._epochs[known] for known in self._epochs if abs(known - epoch) == 1}
-            self._epochs[epoch] = tuple(self._cut(epoch))
+            self._epochs[epoch] = tuple(self._build_windows(epoch))
         return self._epochs[epoch]
 
-    def _number(self, epoch: int, index: int) -> int:
+    def _window_index(self, epoch: int, index: int) -> int:
         return bisect_right(self.windows(epoch), index, key=lambda window: window.first) - 1
 
-    def _cut(self, epoch: int) -> list[Window]:
+    def _build_windows(self, epoch: int) -> list[Window]:
         key = self._seed << 32 | epoch
         order = Permutation(len(self._sizes), key)
         windows, first = [], 0
@@ -82,53 +82,55 @@ class Walk:
 class SampleOrder:
     """Maps each position of the endless training stream to a sample of one of the data sources."""
 
-    walks: tuple[Walk, ...]
+    samplers: tuple[SourceSampler, ...]
     """There is one sampler per source. Sample indices run consecutively across the sources."""
     mixture: Mixture
-    blacklist: frozenset[int] = frozenset()
+    excluded_samples: frozenset[int] = frozenset()
     """These samples are never used. The next usable sample of the epoch replaces each of them."""
-    reads_on: bool = True
+    prefetch_next_window: bool = True
     """Whether to prefetch the shards of the next shuffle window as well as the current one."""
 
     @cached_property
     def _starts(self) -> tuple[int, ...]:
         """Return the first sample index of each source, followed by the total sample count."""
-        return tuple(itertools.accumulate((walk.size for walk in self.walks), initial=0))
+        return tuple(itertools.accumulate((sampler.size for sampler in self.samplers), initial=0))
 
     @property
     def size(self) -> int:
         return self._starts[-1]
 
-    def epoch(self, place: int) -> int:
+    def epoch(self, position: int) -> int:
         """Return the epoch of a position. An epoch is as long as all sources together, regardless of their weights."""
-        return place // self.size
+        return position // self.size
 
-    def sample(self, place: int) -> int:
-        source, place = self.mixture.locate(place)
-        walk, before = self.walks[source], self._starts[source]
-        epoch, index = divmod(place, walk.size)
-        for _ in range(walk.size):
-            sample = before + walk.sample(epoch, index)
-            if sample not in self.blacklist:
+    def sample(self, position: int) -> int:
+        source, position = self.mixture.locate(position)
+        sampler, offset = self.samplers[source], self._starts[source]
+        epoch, index = divmod(position, sampler.size)
+        for _ in range(sampler.size):
+            sample = offset + sampler.sample(epoch, index)
+            if sample not in self.excluded_samples:
                 break
-            index = (index + 1) % walk.size
+            index = (index + 1) % sampler.size
         return sample
 
-    def ahead(self, place: int) -> tuple[int, ...]:
+    def upcoming_shards(self, position: int) -> tuple[int, ...]:
         """Return the shards to prefetch at a position, most urgent first. Shard indices run across all sources."""
-        now: list[int] = []
-        then: list[int] = []
-        before = 0
-        for walk, weight, taken in zip(self.walks, self.mixture.weights, self.mixture.until(place), strict=True):
+        current: list[int] = []
+        upcoming: list[int] = []
+        offset = 0
+        for sampler, weight, consumed in zip(
+            self.samplers, self.mixture.weights, self.mixture.consumed_before(position), strict=True
+        ):
             if weight:
-                first, second = walk.ahead(*divmod(taken, walk.size))
-                now += [before + shard for shard in first]
-                then += [before + shard for shard in second]
-            before += walk.shards
-        return tuple(dict.fromkeys(now + then if self.reads_on else now))
+                first, second = sampler.upcoming_shards(*divmod(consumed, sampler.size))
+                current += [offset + shard for shard in first]
+                upcoming += [offset + shard for shard in second]
+            offset += sampler.shards
+        return tuple(dict.fromkeys(current + upcoming if self.prefetch_next_window else current))
 
 
-def sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:
+def build_sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:
     """Build the shuffled sample order. `sizes[source][shard]` is the number of samples in a shard."""
     window_shards = max(2, WINDOW_SHARDS // len(sizes))
-    return SampleOrder(tuple(Walk(one, seed, window_shards) for one in sizes), mixture)
+    return SampleOrder(tuple(SourceSampler(shard_sizes, seed, window_shards) for shard_sizes in sizes), mixture)

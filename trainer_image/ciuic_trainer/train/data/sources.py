@@ -21,7 +21,7 @@ FIELD = "training.data.path"
 
 def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenFiles, ...]:
     """Open all data sources. Raises ConfigurationError unless they share a tokenizer that fits `vocabulary_size`."""
-    sources = tuple(_open(source.path, number, env) for number, source in enumerate(data.all_sources()))
+    sources = tuple(_open(source.path, source_index, env) for source_index, source in enumerate(data.all_sources()))
     first = sources[0]
     for files in sources:
         if files.manifest.vocabulary_size > vocabulary_size:
@@ -42,16 +42,19 @@ def open_sources(data: Data, vocabulary_size: int, env: RankEnv) -> tuple[TokenF
     return sources
 
 
-def digest(sources: Sequence[TokenFiles]) -> str:
+def compute_data_digest(sources: Sequence[TokenFiles]) -> str:
     """Return a fingerprint of all data sources, which checkpoints store to detect changed data on restore."""
     return " ".join(files.manifest.digest() for files in sources)
 
 
-def _open(path: str, number: int, env: RankEnv) -> TokenFiles:
+def _open(path: str, source_index: int, env: RankEnv) -> TokenFiles:
     if not path.startswith(remote_files.S3):
         return LocalFiles(Path(path))
-    return BroughtFiles(
-        path.rstrip("/"), number, remote_files.folder_of(env, FIELD, path), f"{env.local_rank}-{number}"
+    return RemoteFiles(
+        path.rstrip("/"),
+        source_index,
+        remote_files.require_download_dir(env, FIELD, path),
+        f"{env.local_rank}-{source_index}",
     )
 
 
@@ -61,78 +64,82 @@ class LocalFiles:
     File sizes are checked at startup. Checksums are verified on first use, so that startup does not read the whole dataset.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.name = str(folder)
-        self.manifest = read_manifest(folder)
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.name = str(directory)
+        self.manifest = read_manifest(directory)
+        self._directory = directory
         self._expected: dict[Split, tuple[str, ...]] = {}
         self._tokens: dict[str, Tokens] = {}
         """Only the shards in use stay mapped, because each mapping holds an open file."""
-        self._sound: set[str] = set()
+        self._verified: set[str] = set()
         for shard in self.manifest.shards:
-            _require_size(folder / shard.file, shard)
+            _require_size(directory / shard.file, shard)
 
     def tokens(self, shard: Shard) -> Tokens:
         if shard.file not in self._tokens:
-            path = self._folder / shard.file
-            self._tokens[shard.file] = _mapped(path) if shard.file in self._sound else _checked(path, shard)
-            self._sound.add(shard.file)
+            path = self._directory / shard.file
+            self._tokens[shard.file] = (
+                _map_shard(path) if shard.file in self._verified else _map_and_verify(path, shard)
+            )
+            self._verified.add(shard.file)
         return self._tokens[shard.file]
 
-    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
         files = tuple(shard.file for shard in shards)
         if files != self._expected.get(split):
             self._expected[split] = files
-            self._tokens = _still_expected(self._tokens, self._expected)
+            self._tokens = _drop_unneeded(self._tokens, self._expected)
 
 
-class BroughtFiles:
+class RemoteFiles:
     """Reads token shards that the agent downloads from S3 and verifies."""
 
-    def __init__(self, url: str, number: int, folder: Path, asker: str) -> None:
+    def __init__(self, url: str, source_index: int, directory: Path, requester: str) -> None:
         self.name = url
-        self._number = number
+        self._source_index = source_index
         """The source index prefixes local file names, because different sources use the same names."""
-        self._folder = folder
-        self._asker = asker
+        self._directory = directory
+        self._requester = requester
         self._expected: dict[Split, tuple[str, ...]] = {}
         self._tokens: dict[str, Tokens] = {}
-        data_requests.request_files(folder, asker, [DataFile(name=self._here(MANIFEST), url=f"{url}/{MANIFEST}")])
-        self.manifest: Manifest = parse_manifest(self._brought(MANIFEST).read_bytes(), f"{url}/{MANIFEST}")
+        data_requests.request_files(
+            directory, requester, [DataFile(name=self._local_name(MANIFEST), url=f"{url}/{MANIFEST}")]
+        )
+        self.manifest: Manifest = parse_manifest(self._wait_for_file(MANIFEST).read_bytes(), f"{url}/{MANIFEST}")
 
     def tokens(self, shard: Shard) -> Tokens:
         while shard.file not in self._tokens:
             with suppress(FileNotFoundError):  # The agent evicted the file and is downloading it again.
-                self._tokens[shard.file] = _mapped(self._brought(shard.file))
+                self._tokens[shard.file] = _map_shard(self._wait_for_file(shard.file))
         return self._tokens[shard.file]
 
-    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
         files = tuple(shard.file for shard in shards)
         if files == self._expected.get(split):
             return
         self._expected[split] = files
-        wanted = [
+        requests = [
             DataFile(
-                name=self._here(shard.file),
+                name=self._local_name(shard.file),
                 url=f"{self.name}/{shard.file}",
                 size_bytes=4 * shard.tokens,
                 crc32=shard.crc32,
             )
             for shard in shards
         ]
-        data_requests.request_files(self._folder, f"{self._asker}-{split}", wanted)
-        self._tokens = _still_expected(self._tokens, self._expected)
+        data_requests.request_files(self._directory, f"{self._requester}-{split}", requests)
+        self._tokens = _drop_unneeded(self._tokens, self._expected)
 
-    def _here(self, file: str) -> str:
-        return f"{self._number}-{file}"
+    def _local_name(self, file: str) -> str:
+        return f"{self._source_index}-{file}"
 
-    def _brought(self, file: str) -> Path:
-        return remote_files.wait(self._folder, self._here(file), f"{FIELD}: {self.name}/{file}")
+    def _wait_for_file(self, file: str) -> Path:
+        return remote_files.wait_for_download(self._directory, self._local_name(file), f"{FIELD}: {self.name}/{file}")
 
 
-def _still_expected(tokens: dict[str, Tokens], expected: Mapping[Split, tuple[str, ...]]) -> dict[str, Tokens]:
-    kept = {file for files in expected.values() for file in files}
-    return {file: found for file, found in tokens.items() if file in kept}
+def _drop_unneeded(tokens: dict[str, Tokens], expected: Mapping[Split, tuple[str, ...]]) -> dict[str, Tokens]:
+    needed = {file for files in expected.values() for file in files}
+    return {file: array for file, array in tokens.items() if file in needed}
 
 
 def _require_size(path: Path, shard: Shard) -> None:
@@ -141,25 +148,25 @@ def _require_size(path: Path, shard: Shard) -> None:
     except OSError as error:
         raise ConfigurationError(f"training.data.path: {path} cannot be read: {error}") from error
     if size_bytes != 4 * shard.tokens:
-        raise _altered(path, f"{size_bytes} bytes, expected {4 * shard.tokens}")
+        raise _mismatch_error(path, f"{size_bytes} bytes, expected {4 * shard.tokens}")
 
 
-def _mapped(path: Path) -> Tokens:
+def _map_shard(path: Path) -> Tokens:
     """Memory-map a shard as a plain ndarray, which is ten times faster to slice than np.memmap."""
     return np.asarray(np.memmap(path, dtype=DTYPE, mode="r"))
 
 
-def _checked(path: Path, shard: Shard) -> Tokens:
+def _map_and_verify(path: Path, shard: Shard) -> Tokens:
     try:
-        tokens = _mapped(path)
+        tokens = _map_shard(path)
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"training.data.path: {path} cannot be read: {error}") from error
-    if (found := zlib.crc32(tokens.data)) != shard.crc32:
-        raise _altered(path, f"checksum {found:08x}, expected {shard.crc32:08x}")
+    if (checksum := zlib.crc32(tokens.data)) != shard.crc32:
+        raise _mismatch_error(path, f"checksum {checksum:08x}, expected {shard.crc32:08x}")
     return tokens
 
 
-def _altered(path: Path, how: str) -> ConfigurationError:
+def _mismatch_error(path: Path, detail: str) -> ConfigurationError:
     return ConfigurationError(
-        f"training.data.path: {path} does not match its manifest ({how}); recreate the dataset with `ciuic-tokenize`"
+        f"training.data.path: {path} does not match its manifest ({detail}); recreate the dataset with `ciuic-tokenize`"
     )

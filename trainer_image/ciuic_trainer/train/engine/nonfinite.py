@@ -17,34 +17,36 @@ _NONE = 2**31 - 1
 
 
 @torch.no_grad()
-def first_bad_weight(module: Any, device: torch.device) -> str | None:
+def find_nonfinite_weight(module: Any, device: torch.device) -> str | None:
     names = [name for name, _ in module.named_parameters()]
     flags = [not bool(local_partition(parameter).isfinite().all()) for _, parameter in module.named_parameters()]
-    return _first(names, flags, device)
+    return _find_first_flagged(names, flags, device)
 
 
 @torch.no_grad()
-def first_bad_gradient(engine: Engine, device: torch.device) -> str | None:
+def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
     """Return the name of the first parameter with a non-finite gradient. Call this between backward pass and update."""
     gradients = {name: engine.local_gradient(parameter) for name, parameter in engine.module.named_parameters()}
-    return _first(list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device)
+    return _find_first_flagged(
+        list(gradients), [not bool(gradient.isfinite().all()) for gradient in gradients.values()], device
+    )
 
 
 @torch.no_grad()
-def first_bad_output(engine: Engine, tokens: torch.Tensor, device: torch.device) -> str | None:
+def find_nonfinite_output(engine: Engine, tokens: torch.Tensor, device: torch.device) -> str | None:
     """Return the name of the first, innermost module with a non-finite output. `tokens` has shape (samples, length + 1)."""
     names: list[str] = []
     flags: list[bool] = []
     engine.eval()
-    with _outputs_seen(engine.module, names, flags):
+    with _record_outputs(engine.module, names, flags):
         engine(input_ids=tokens[:, :-1], use_cache=False)
     engine.train()
-    return _first(names, flags, device)
+    return _find_first_flagged(names, flags, device)
 
 
 @contextmanager
-def _outputs_seen(module: Any, names: list[str], flags: list[bool]) -> Iterator[None]:
-    def look(name: str) -> Any:
+def _record_outputs(module: Any, names: list[str], flags: list[bool]) -> Iterator[None]:
+    def make_hook(name: str) -> Any:
         def hook(_module: Any, _inputs: Any, outputs: Any) -> None:
             tensors = outputs if isinstance(outputs, tuple) else (outputs,)
             floats = [tensor for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()]
@@ -53,7 +55,7 @@ def _outputs_seen(module: Any, names: list[str], flags: list[bool]) -> Iterator[
 
         return hook
 
-    handles = [child.register_forward_hook(look(name)) for name, child in module.named_modules() if name]
+    handles = [child.register_forward_hook(make_hook(name)) for name, child in module.named_modules() if name]
     try:
         yield
     finally:
@@ -61,7 +63,7 @@ def _outputs_seen(module: Any, names: list[str], flags: list[bool]) -> Iterator[
             handle.remove()
 
 
-def _first(names: list[str], flags: list[bool], device: torch.device) -> str | None:
+def _find_first_flagged(names: list[str], flags: list[bool], device: torch.device) -> str | None:
     """Return the first name that is flagged on any rank. All ranks must pass the same names."""
     first = torch.tensor(flags.index(True) if True in flags else _NONE, dtype=torch.int32, device=device)
     torch.distributed.all_reduce(first, op=torch.distributed.ReduceOp.MIN)

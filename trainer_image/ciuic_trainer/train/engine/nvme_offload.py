@@ -14,19 +14,19 @@ from ciuic_api.training.deepspeed_config import ZERO
 from ciuic_trainer.train.base.errors import ConfigurationError
 
 
-def zeros_like(tensor: torch.Tensor, folder: str) -> torch.Tensor:
+def zeros_like(tensor: torch.Tensor, directory: str) -> torch.Tensor:
     """Return zeros in the shape of `tensor`, backed by an unnamed file that disappears when the process exits."""
     try:
-        with tempfile.TemporaryFile(dir=folder) as file:
+        with tempfile.TemporaryFile(dir=directory) as file:
             os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # Otherwise a full disk causes SIGBUS later.
             mapped = mmap.mmap(file.fileno(), tensor.nbytes)
     except OSError as error:
         raise ConfigurationError(
-            f"{ZERO}: nvme_path {folder} cannot store {tensor.nbytes / 2**30:.2f} GiB: {error.strerror}; mount a local disk"
+            f"{ZERO}: nvme_path {directory} cannot store {tensor.nbytes / 2**30:.2f} GiB: {error.strerror}; mount a local disk"
             " with enough free space there, using spec.cache or podTemplate"
         ) from error
     return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)
 
 
-def moved(tensor: torch.Tensor, folder: str) -> torch.Tensor:
-    return zeros_like(tensor, folder).copy_(tensor.detach())
+def copy_to_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor:
+    return zeros_like(tensor, directory).copy_(tensor.detach())

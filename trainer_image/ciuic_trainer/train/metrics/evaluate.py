@@ -8,11 +8,11 @@ import torch.distributed
 
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.train.base.device import Device
-from ciuic_trainer.train.data.dataset import TokenSplit, batch
+from ciuic_trainer.train.data.dataset import TokenSplit, read_batch
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.engine.adapter import Engine
-from ciuic_trainer.train.model.build import token_losses
+from ciuic_trainer.train.model.build import compute_loss_sum
 
 
 def is_better(loss: float, best: float | None) -> bool:
@@ -23,8 +23,8 @@ def is_better(loss: float, best: float | None) -> bool:
 class Evaluation:
     def __init__(self, split: TokenSplit, seed: int, batches: int, micro_batch: int, env: RankEnv, device: Device):
         self._split = split
-        equal = Mixture(weights=(1,) * len(split.sizes), taken=(0,) * len(split.sizes))
-        self._order = replace(sample_order(split.sizes, seed, equal), reads_on=False)
+        equal = Mixture(weights=(1,) * len(split.sizes), consumed_per_source=(0,) * len(split.sizes))
+        self._order = replace(build_sample_order(split.sizes, seed, equal), prefetch_next_window=False)
         self._env = env
         self._device = device
         self._micro_batch = micro_batch
@@ -39,8 +39,10 @@ class Evaluation:
         sums = torch.zeros(2, device=self._device.torch)
         for number in range(batches or self._batches):
             first = (number * self._env.world_size + self._env.rank) * self._micro_batch
-            tokens = torch.from_numpy(batch(self._split, self._order, first, self._micro_batch)).to(self._device.torch)
-            sums[0] += token_losses(engine, tokens)
+            tokens = torch.from_numpy(read_batch(self._split, self._order, first, self._micro_batch)).to(
+                self._device.torch
+            )
+            sums[0] += compute_loss_sum(engine, tokens)
             sums[1] += tokens[:, 1:].numel()
         engine.train()
         torch.distributed.all_reduce(sums)

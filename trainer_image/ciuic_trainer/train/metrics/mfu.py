@@ -11,7 +11,7 @@ import torch
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
 
-MEMORY_OF_THIS_PROCESS = Path("/proc/self/statm")
+STATM_PATH = Path("/proc/self/statm")
 PEAK_FLOPS = {
     "NVIDIA A100-SXM4-40GB": 312e12,
     "NVIDIA A100-SXM4-80GB": 312e12,
@@ -25,7 +25,7 @@ PEAK_FLOPS = {
 """The peak dense bf16 and fp16 FLOP/s from the vendor's data sheets, by device name."""
 
 
-class Usage:
+class UsageMeter:
     def __init__(self, training: Training, dtype: torch.dtype, device: Device, world_size: int) -> None:
         self._device = device
         self.peak_flops = None
@@ -34,19 +34,19 @@ class Usage:
             self.peak_flops = PEAK_FLOPS.get(device.module.get_device_name(device.torch))
         self._tokens_per_second = tokens_per_second_at_peak(training, self.peak_flops, world_size)
 
-    def of_step(self, tokens_per_second: float) -> dict[str, float]:
-        found: dict[str, float] = {"memory_bytes": self._memory_bytes()}
+    def measure_step(self, tokens_per_second: float) -> dict[str, float]:
+        metrics: dict[str, float] = {"memory_bytes": self._memory_bytes()}
         if self._tokens_per_second is not None:
-            found["mfu"] = round(tokens_per_second / self._tokens_per_second, 4)
-        return found
+            metrics["mfu"] = round(tokens_per_second / self._tokens_per_second, 4)
+        return metrics
 
     def _memory_bytes(self) -> int:
         """Return the peak bytes allocated on the accelerator since the last call, or the current resident set size on a CPU."""
         if self._device.is_cpu:
-            return int(MEMORY_OF_THIS_PROCESS.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        most = int(self._device.module.max_memory_allocated())
+            return int(STATM_PATH.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        peak_bytes = int(self._device.module.max_memory_allocated())
         self._device.module.reset_peak_memory_stats()
-        return most
+        return peak_bytes
 
 
 def tokens_per_second_at_peak(training: Training, peak_flops: float | None, world_size: int) -> float | None:

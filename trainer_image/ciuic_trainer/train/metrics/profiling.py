@@ -46,12 +46,12 @@ class Profiler:
         self._log = log
         self._running: Any = None
 
-    def before(self, step: int) -> None:
+    def before_step(self, step: int) -> None:
         if self._steps is not None and step == self._steps.from_step:
             self._running = profile(profile_memory=True)
             self._running.start()
 
-    def after(self, step: int, *, final: bool) -> None:
+    def after_step(self, step: int, *, final: bool) -> None:
         """Write the profile after the last profiled step, or earlier if `final` indicates that training is ending."""
         if self._running is None or self._steps is None:
             return
@@ -64,19 +64,19 @@ class Profiler:
     def _write(self, recorded: Any, first: int, last: int) -> None:
         """Export the profiler trace and log a summary. For a large model, this blocks all ranks for minutes."""
         recorded.stop()
-        by_hand = not self._env.job
-        folder = Path.cwd() if by_hand else self._env.progress_file.parent
-        file = folder / f"profile-steps-{first}-{last}.a{self._env.attempt}.json.gz"
+        standalone = not self._env.job
+        directory = Path.cwd() if standalone else self._env.progress_file.parent
+        file = directory / f"profile-steps-{first}-{last}.a{self._env.attempt}.json.gz"
         recorded.export_chrome_trace(str(file))
-        where = str(file) if by_hand else "the agent uploads the trace next to the checkpoints and logs its URI"
-        self._log.say(f"profile of steps {first} to {last}, for chrome://tracing: {where}")
-        rows = summary(recorded.key_averages(), accelerated=not self._device.is_cpu)
-        self._log.say(table(rows))
+        location = str(file) if standalone else "the agent uploads the trace next to the checkpoints and logs its URI"
+        self._log.info(f"profile of steps {first} to {last}, for chrome://tracing: {location}")
+        rows = summarize_operations(recorded.key_averages(), accelerated=not self._device.is_cpu)
+        self._log.info(format_table(rows))
         self._log.record("profile", step=last, file=str(file), rows=[row._asdict() for row in rows])
         self._sender.send(ProfileWritten(self._env.rank, file.name))
 
 
-def summary(averages: Any, *, accelerated: bool) -> list[Row]:
+def summarize_operations(averages: Any, *, accelerated: bool) -> list[Row]:
     """Return the profiled operations with the highest self time, slowest first."""
     rows = []
     for event in averages:
@@ -86,7 +86,7 @@ def summary(averages: Any, *, accelerated: bool) -> list[Row]:
     return sorted(rows, key=lambda row: row.milliseconds, reverse=True)[:ROWS]
 
 
-def table(rows: list[Row]) -> str:
+def format_table(rows: list[Row]) -> str:
     lines = [f"{'ms':>12} {'calls':>8} {'net MiB':>10}  operation"]
     lines += [f"{row.milliseconds:12,.1f} {row.calls:8,} {row.mebibytes:10,.1f}  {row.name[:80]}" for row in rows]
     return "\n".join(lines)

@@ -10,17 +10,17 @@ PART_BYTES = 4_000_000
 """A log file rotates at this size, which is about 10,000 steps."""
 
 
-class Parts:
-    def __init__(self, folder: Path, name: Callable[[int], str], begin: bytes = b"") -> None:
+class RotatingFile:
+    def __init__(self, directory: Path, name: Callable[[int], str], header: bytes = b"") -> None:
         """Open a rotating log file. `name` maps a part index, from 0, to a file name. Each part starts with `header`."""
-        folder.mkdir(parents=True, exist_ok=True)
-        self._folder, self._name, self._begin = folder, name, begin
+        directory.mkdir(parents=True, exist_ok=True)
+        self._directory, self._name, self._header = directory, name, header
         self._number = 0
         self._open()
 
     @property
     def path(self) -> Path:
-        return self._folder / self._name(self._number)
+        return self._directory / self._name(self._number)
 
     def write(self, record: bytes) -> None:
         """Append a record completely or not at all. Raises OSError, for example on a full disk; later writes may succeed."""
@@ -29,7 +29,7 @@ class Parts:
             self._number += 1
             self._open()
         if self._size == 0:
-            record = self._begin + record
+            record = self._header + record
         try:
             if self._file.write(record) != len(record):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from .rotating_file import Parts
+from .rotating_file import RotatingFile
 
 VERSION = "brain.Event:2"
 """The first event of each TensorBoard file declares this format version."""
@@ -20,19 +20,19 @@ _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
 class EventFile:
-    def __init__(self, folder: Path) -> None:
-        began = round(time.time())
+    def __init__(self, directory: Path) -> None:
+        start_time = round(time.time())
         version = _record(_bytes(3, VERSION.encode()))
-        self._parts = Parts(folder, lambda number: f"events.out.tfevents.{began}.{number:05d}", version)
+        self._file = RotatingFile(directory, lambda number: f"events.out.tfevents.{start_time}.{number:05d}", version)
 
-    def add(self, step: int, numbers: Mapping[str, float]) -> None:
-        values = (_bytes(1, name.encode()) + _key(2, _FIXED32) + struct.pack("<f", n) for name, n in numbers.items())
+    def add(self, step: int, metrics: Mapping[str, float]) -> None:
+        values = (_bytes(1, name.encode()) + _key(2, _FIXED32) + struct.pack("<f", n) for name, n in metrics.items())
         summary = _bytes(5, b"".join(_bytes(1, value) for value in values))
-        self._parts.write(_record(_key(2, _VARINT) + _varint(step) + summary))
+        self._file.write(_record(_key(2, _VARINT) + _varint(step) + summary))
 
 
-def _record(what: bytes) -> bytes:
-    event = _key(1, _FIXED64) + struct.pack("<d", time.time()) + what
+def _record(payload: bytes) -> bytes:
+    event = _key(1, _FIXED64) + struct.pack("<d", time.time()) + payload
     length = struct.pack("<Q", len(event))
     return length + _checksum(length) + event + _checksum(event)
 
@@ -69,8 +69,8 @@ def _bytes(field: int, data: bytes) -> bytes:
 
 def _varint(number: int) -> bytes:
     """Encode a non-negative integer as a protobuf varint."""
-    found = bytearray()
+    encoded = bytearray()
     while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    return bytes([*found, number])
+    return bytes([*encoded, number])

@@ -24,49 +24,49 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 
 from .config_overrides import apply_overrides
 
-EXPERT_PATHS = ("grouped_mm", "eager")
+EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
 """The MoE expert implementations to try, fastest first. grouped_mm does not support every device, dtype and size.
 
 batched_mm is omitted because it copies an expert's weights for every token, which needs hundreds of GB in training.
 """
 
 
-def transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
+def build_transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
     """Build the transformers configuration. `pretrained` is the config.json of the initial weights, or its directory.
 
     Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different model.
     """
     if pretrained is not None:
-        return _long_enough(_pretrained_config(model, pretrained), sequence_length)
+        return _check_sequence_length(_pretrained_config(model, pretrained), sequence_length)
     if model.config is None:
         return _deepseek_config(model.architecture(), sequence_length)
-    given = {"max_position_embeddings": sequence_length} | model.config.model_dump()
+    values = {"max_position_embeddings": sequence_length} | model.config.model_dump()
     if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
         raise ConfigurationError(
             f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal language"
             " model; use the value from the model's config.json"
         )
     try:
-        config = AutoConfig.for_model(**_with_fractions(given))
+        config = AutoConfig.for_model(**_coerce_floats(values))
     except Exception as error:  # Each architecture raises its own error types.
         raise ConfigurationError(f"training.model.config is rejected by transformers: {error}") from error
     config.pad_token_id = None  # Samples are never padded, and ZeRO-3 cannot index a padding row of the embedding.
     config.use_cache = False
-    return _long_enough(config, sequence_length)
+    return _check_sequence_length(config, sequence_length)
 
 
-def _with_fractions(given: dict[str, Any]) -> dict[str, Any]:
+def _coerce_floats(values: dict[str, Any]) -> dict[str, Any]:
     """Convert integers back to floats for float-only transformers fields, because the API server writes 1.0 as 1."""
 
-    def only_fractions(field: dataclasses.Field[Any]) -> bool:
+    def is_float_only(field: dataclasses.Field[Any]) -> bool:
         kinds = typing.get_args(field.type) or (field.type,)
         return float in kinds and int not in kinds
 
-    names = {field.name for field in dataclasses.fields(CONFIG_MAPPING[given["model_type"]]) if only_fractions(field)}
-    return {name: float(value) if name in names and type(value) is int else value for name, value in given.items()}
+    names = {field.name for field in dataclasses.fields(CONFIG_MAPPING[values["model_type"]]) if is_float_only(field)}
+    return {name: float(value) if name in names and type(value) is int else value for name, value in values.items()}
 
 
-def _long_enough(config: Any, sequence_length: int) -> Any:
+def _check_sequence_length(config: Any, sequence_length: int) -> Any:
     """Return `config`, or raise ConfigurationError if its position embedding table is shorter than the sequence length."""
     positions = getattr(config, "max_position_embeddings", None)
     rotary = getattr(config, "rope_parameters", None) is not None
@@ -96,7 +96,7 @@ def _pretrained_config(model: Model, path: Path) -> Any:
         ) from error
     _require_same_architecture(model, config)
     if model.config is not None:
-        overrides = _with_fractions(model.config.model_dump())
+        overrides = _coerce_floats(model.config.model_dump())
         config = apply_overrides(config, stored, overrides)
     config.use_cache, config.pad_token_id = False, None
     if isinstance(config, DeepseekV3Config):
@@ -132,8 +132,8 @@ def _deepseek_fields(model: Architecture) -> dict[str, Any]:
 
 
 def _deepseek_config(model: Architecture, sequence_length: int) -> Any:
-    unlike_theirs = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
-    fields = _deepseek_fields(model) | unlike_theirs
+    overrides = {"max_position_embeddings": sequence_length, "tie_word_embeddings": False, "use_cache": False}
+    fields = _deepseek_fields(model) | overrides
     match model.scoring_func:
         case ScoringFunc.SIGMOID:
             return DeepseekV3Config(**fields, num_mtp_layers=0)
@@ -166,11 +166,11 @@ def reset_buffers(model: Any, device: torch.device) -> None:
             model.set_submodule(name, type(module)(model.config).to(device))
         if (scale := getattr(module, "scalar_embed_scale", None)) is not None:  # Gemma models have this.
             module.embed_scale = torch.nn.Buffer(torch.tensor(scale, device=device), persistent=False)
-    for router in routers(model).values():
+    for router in find_biased_routers(model).values():
         router.e_score_correction_bias = torch.nn.Buffer(torch.zeros(router.num_experts, device=device))
 
 
-def routers(model: Any) -> dict[str, Any]:
+def find_biased_routers(model: Any) -> dict[str, Any]:
     """Return the MoE routers that have a load-balancing bias, by module name."""
     return {name: module for name, module in model.named_modules() if isinstance(module, DeepseekV3TopkRouter)}
 
@@ -179,7 +179,7 @@ def model_class(config: Any) -> Any:
     return AutoModelForCausalLM._model_mapping[type(config)]
 
 
-def choose_expert_path(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
+def choose_expert_implementation(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
     """Return the fastest MoE expert implementation that passes a forward and backward test with two full-size experts.
 
     Returns None if the model has no experts or no selectable implementation.
@@ -189,23 +189,23 @@ def choose_expert_path(config: Any, device: torch.device, dtype: torch.dtype) ->
     inner = getattr(config, "moe_intermediate_size", None) or getattr(config, "intermediate_size", config.hidden_size)
     probe_config = DeepseekV3Config(hidden_size=config.hidden_size, moe_intermediate_size=inner, n_routed_experts=2)
     failures = []
-    for path in EXPERT_PATHS:
-        probe_config._experts_implementation = path
+    for implementation in EXPERT_IMPLEMENTATIONS:
+        probe_config._experts_implementation = implementation
         experts = DeepseekV3Experts(probe_config).to(device, dtype)
         for weight in experts.parameters():
             torch.nn.init.ones_(weight)
         hidden = torch.ones(4, config.hidden_size, device=device, dtype=dtype, requires_grad=True)
-        chosen = torch.tensor([[0, 1], [1, 0], [0, 1], [1, 0]], device=device)
+        expert_indices = torch.tensor([[0, 1], [1, 0], [0, 1], [1, 0]], device=device)
         try:
-            experts(hidden, chosen, torch.ones(4, 2, device=device, dtype=dtype)).sum().backward()
+            experts(hidden, expert_indices, torch.ones(4, 2, device=device, dtype=dtype)).sum().backward()
         except (RuntimeError, NotImplementedError) as error:
-            failures.append(f"{path}: {error}")
+            failures.append(f"{implementation}: {error}")
             continue
-        return path
+        return implementation
     raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
 
 
-def token_losses(model: Any, tokens: torch.Tensor) -> torch.Tensor:
+def compute_loss_sum(model: Any, tokens: torch.Tensor) -> torch.Tensor:
     """Return the summed next-token cross-entropy in nats, as an fp32 scalar. `tokens` has shape (samples, length + 1)."""
     logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
     return cross_entropy(logits.float().flatten(0, 1), tokens[:, 1:].flatten(), reduction="sum")

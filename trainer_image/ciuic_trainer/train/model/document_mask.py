@@ -17,32 +17,32 @@ from ciuic_trainer.train.engine.adapter import Engine
 
 PROBE_TOKENS = 4
 """The number of tokens per document in the test for cross-document attention."""
-MOST_SEEN = 0.01
+MAX_LEAKAGE = 0.01
 """The allowed influence of one document on the next, relative to the influence without a document boundary.
 
 On a CPU it measured exactly 0 for models that isolate documents, and at least 0.06 for the others. The margin allows for rounding.
 """
 
 
-def positions(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
+def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
     """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
-    places = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
-    begins = torch.zeros_like(places)
-    begins[:, 1:] = torch.where(tokens[:, :-1] == end_token, places[:, 1:], 0)
-    return places - begins.cummax(dim=1).values
+    indices = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
+    document_starts = torch.zeros_like(indices)
+    document_starts[:, 1:] = torch.where(tokens[:, :-1] == end_token, indices[:, 1:], 0)
+    return indices - document_starts.cummax(dim=1).values
 
 
-def separate(model: torch.nn.Module, end_token: int) -> None:
+def isolate_documents(model: torch.nn.Module, end_token: int) -> None:
     """Register a hook that passes per-document position IDs to every forward pass of the model."""
 
     def add_positions(_model: torch.nn.Module, arguments: Any, options: dict[str, Any]) -> Any:
-        return arguments, {"position_ids": positions(options["input_ids"], end_token), **options}
+        return arguments, {"position_ids": compute_position_ids(options["input_ids"], end_token), **options}
 
     model.register_forward_pre_hook(add_positions, with_kwargs=True)
 
 
 @torch.no_grad()
-def require_separate(engine: Engine, model: Model, end_token: int) -> None:
+def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
 
     The check runs one document after two different prefixes, with and without an end token between them. DeepSeek models skip it
@@ -55,7 +55,7 @@ def require_separate(engine: Engine, model: Model, end_token: int) -> None:
     first, second, document = torch.randint(
         1, vocabulary, (3, PROBE_TOKENS), generator=torch.Generator().manual_seed(0)
     )
-    rows = torch.stack([torch.cat((beginning, document)) for beginning in (first, second, first, second)])
+    rows = torch.stack([torch.cat((prefix, document)) for prefix in (first, second, first, second)])
     rows[:, PROBE_TOKENS - 1] = torch.tensor([0, 0, 1, 1])
     tokens = (rows + end_token) % vocabulary  # Only 0 maps to the end token.
     engine.eval()
@@ -63,8 +63,8 @@ def require_separate(engine: Engine, model: Model, end_token: int) -> None:
     engine.train()
     changes = (logits[0::2] - logits[1::2]).abs().mean(dim=(1, 2))
     torch.distributed.all_reduce(changes)
-    apart, joined = changes.tolist()
-    if apart < MOST_SEEN * joined:
+    with_boundary, without_boundary = changes.tolist()
+    if with_boundary < MAX_LEAKAGE * without_boundary:
         return
     field = "config.model_type is" if model.pretrained is None else "pretrained has the model_type"
     raise ConfigurationError(

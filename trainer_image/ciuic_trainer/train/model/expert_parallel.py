@@ -18,7 +18,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3Exper
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import ExpertGroups, gathered_shape
 
-from .zero_partition import RUNS
+from .zero_partition import EXPERT_SLICES_ATTRIBUTE
 
 
 def distribute_experts(model: Any, size: int) -> None:
@@ -36,47 +36,49 @@ def distribute_experts(model: Any, size: int) -> None:
             raise ConfigurationError(
                 f"training.expertParallel is {size}, which does not divide the {module.num_experts} experts; change one"
             )
-        for weight, whole in list(module.named_parameters()):
-            elements = gathered_shape(whole).numel()
+        for weight, full_weight in list(module.named_parameters()):
+            elements = gathered_shape(full_weight).numel()
             if elements % ranks:
                 raise ConfigurationError(
                     f"training.expertParallel: {weight} has {elements} elements, which {ranks} ranks cannot share"
                     " equally; use a number of ranks that is a power of two"
                 )
-            experts, *shape = gathered_shape(whole)
-            run = torch.nn.Parameter(torch.empty(experts // size, *shape, dtype=whole.dtype, device=whole.device))
-            setattr(run, RUNS, size)
-            groups.partition_parameter(run, like=whole)
-            setattr(module, weight, run)
+            experts, *shape = gathered_shape(full_weight)
+            local_weight = torch.nn.Parameter(
+                torch.empty(experts // size, *shape, dtype=full_weight.dtype, device=full_weight.device)
+            )
+            setattr(local_weight, EXPERT_SLICES_ATTRIBUTE, size)
+            groups.partition_parameter(local_weight, like=full_weight)
+            setattr(module, weight, local_weight)
         module.num_experts //= size
         module.forward = partial(_forward, module, module.forward, groups.expert_parallel)
     gc.collect()  # The replaced ZeRO-3 parameters have reference cycles.
 
 
 def _forward(
-    experts: Any, compute: Any, group: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor
+    experts: Any, compute: Any, group: Any, hidden: torch.Tensor, expert_indices: torch.Tensor, weights: torch.Tensor
 ) -> torch.Tensor:
     """Dispatch tokens to the ranks of their experts and return the weighted sum of the expert outputs.
 
     `hidden` and the result have shape (tokens, hidden_size). `expert_indices` and `weights` have shape (tokens, top_k).
     """
-    size, per_token = torch.distributed.get_world_size(group), chosen.shape[1]
-    numbers, order = chosen.flatten().sort(stable=True)
-    sent = torch.bincount(numbers, minlength=size * experts.num_experts)
+    size, per_token = torch.distributed.get_world_size(group), expert_indices.shape[1]
+    sorted_experts, order = expert_indices.flatten().sort(stable=True)
+    sent = torch.bincount(sorted_experts, minlength=size * experts.num_experts)
     received = torch.empty_like(sent)
     torch.distributed.all_to_all_single(received, sent, group=group)
-    away, here = torch.stack((sent, received)).view(2, size, -1).sum(dim=2).tolist()
-    rows = _Exchange.apply(hidden[order // per_token], away, here, group)
-    own = (
-        torch.arange(experts.num_experts, device=chosen.device)
+    send_sizes, receive_sizes = torch.stack((sent, received)).view(2, size, -1).sum(dim=2).tolist()
+    rows = _Exchange.apply(hidden[order // per_token], send_sizes, receive_sizes, group)
+    local_experts = (
+        torch.arange(experts.num_experts, device=expert_indices.device)
         .repeat(size)
-        .repeat_interleave(received, output_size=sum(here))
+        .repeat_interleave(received, output_size=sum(receive_sizes))
     )
-    if len(own):  # Empty rows still stay in the graph, because other ranks wait for the backward all-to-all.
-        rows = compute(rows, own.unsqueeze(1), weights.new_ones(len(own), 1))
-    rows = _Exchange.apply(rows, here, away, group)
-    back = torch.empty_like(order).scatter_(0, order, torch.arange(len(order), device=order.device))
-    outputs: torch.Tensor = rows[back].view(-1, per_token, hidden.shape[1]) * weights.unsqueeze(2)
+    if len(local_experts):  # Empty rows still stay in the graph, because other ranks wait for the backward all-to-all.
+        rows = compute(rows, local_experts.unsqueeze(1), weights.new_ones(len(local_experts), 1))
+    rows = _Exchange.apply(rows, receive_sizes, send_sizes, group)
+    inverse_order = torch.empty_like(order).scatter_(0, order, torch.arange(len(order), device=order.device))
+    outputs: torch.Tensor = rows[inverse_order].view(-1, per_token, hidden.shape[1]) * weights.unsqueeze(2)
     return outputs.sum(dim=1).to(hidden.dtype)
 
 
@@ -94,6 +96,6 @@ class _Exchange(torch.autograd.Function):
 
 
 def _exchange(rows: torch.Tensor, sent: list[int], received: list[int], group: Any) -> torch.Tensor:
-    found = rows.new_empty(sum(received), rows.shape[1])
-    torch.distributed.all_to_all_single(found, rows.contiguous(), received, sent, group=group)
-    return found
+    output = rows.new_empty(sum(received), rows.shape[1])
+    torch.distributed.all_to_all_single(output, rows.contiguous(), received, sent, group=group)
+    return output

@@ -11,7 +11,7 @@ from typing import NamedTuple
 FUSED_GATE_UP, FUSED_DOWN = ".experts.gate_up_proj", ".experts.down_proj"
 
 
-class Part(NamedTuple):
+class FileTensor(NamedTuple):
     """Describes one tensor in a safetensors file."""
 
     name: str
@@ -22,20 +22,20 @@ class Part(NamedTuple):
         return math.prod(self.shape)
 
 
-def parts(parameter: str, shape: Sequence[int]) -> list[Part]:
+def split_parameter(parameter: str, shape: Sequence[int]) -> list[FileTensor]:
     """Return the safetensors entries that make up a model parameter, in concatenation order.
 
     Fused expert parameters have shape (experts, 2 * intermediate_size, hidden_size) or (experts, hidden_size, intermediate_size).
     """
     prefix = parameter.rpartition(".")[0]
     if parameter.endswith(FUSED_GATE_UP):
-        experts, both, width = shape
+        experts, fused_size, width = shape
         return [
-            Part(f"{prefix}.{number}.{half}_proj.weight", (both // 2, width))
+            FileTensor(f"{prefix}.{number}.{half}_proj.weight", (fused_size // 2, width))
             for number in range(experts)
             for half in ("gate", "up")
         ]
     if parameter.endswith(FUSED_DOWN):
         experts, width, inner = shape
-        return [Part(f"{prefix}.{number}.down_proj.weight", (width, inner)) for number in range(experts)]
-    return [Part(parameter, tuple(shape))]
+        return [FileTensor(f"{prefix}.{number}.down_proj.weight", (width, inner)) for number in range(experts)]
+    return [FileTensor(parameter, tuple(shape))]

@@ -15,80 +15,84 @@ import torch.distributed
 from ciuic_trainer.train.base.errors import TrainerError
 from ciuic_trainer.train.engine.adapter import gathered_shape, local_partition
 
-from .zero_partition import partition, whole_shape
+from .zero_partition import full_shape, partition_range
 
 STANDARD_DEVIATION = 0.02
 """The standard deviation of initial weight matrices if the model's configuration has no initializer_range."""
 _BLOCK = 16384
 """The number of elements drawn per random seed. A rank draws at most two blocks more than its partition needs."""
 
-_SOME = 16381
+_PATTERN_SIZE = 16381
 """The length of the repeating placeholder weight pattern. It is prime, so that the rows of a matrix differ."""
 
 
-def drawn(model: Any) -> float:
+def get_init_std(model: Any) -> float:
     """Return the standard deviation for initializing the model's weight matrices."""
     return float(getattr(model.config, "initializer_range", STANDARD_DEVIATION))
 
 
-def is_factor(name: str, parameter: Any) -> bool:
+def is_norm_scale(name: str, parameter: Any) -> bool:
     """Return whether a parameter is the scale of a normalization layer, which keeps its default of all ones or all zeros."""
     return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
 
 
 @torch.no_grad()
-def initialise(model: Any, seed: int, *, lasting: bool) -> None:
+def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     """Draw weight matrices from a normal distribution and set biases to zero.
 
     If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead.
     """
-    deviation = drawn(model)
-    some = torch.empty(_SOME).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
-    some = (some - some.mean()) / some.std() * deviation
+    deviation = get_init_std(model)
+    pattern = torch.empty(_PATTERN_SIZE).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
+    pattern = (pattern - pattern.mean()) / pattern.std() * deviation
     for name, parameter in model.named_parameters():
-        start, real = partition(parameter)
+        start, length = partition_range(parameter)
         values = local_partition(parameter)
-        values[real if is_factor(name, parameter) else 0 :].zero_()  # This also clears the padding.
+        values[length if is_norm_scale(name, parameter) else 0 :].zero_()  # This also clears the padding.
         if len(gathered_shape(parameter)) == 1:
             continue
-        if not lasting:
-            turned = some.roll(-start)
-            for low in range(0, real, _SOME):
-                values[low : min(low + _SOME, real)] = turned[: real - low]
+        if not fresh:
+            shifted = pattern.roll(-start)
+            for low in range(0, length, _PATTERN_SIZE):
+                values[low : min(low + _PATTERN_SIZE, length)] = shifted[: length - low]
             continue
-        for block in _blocks(start, start + real, math.prod(whole_shape(parameter))):
+        for block in _blocks(start, start + length, math.prod(full_shape(parameter))):
             generator = torch.Generator().manual_seed(_block_seed(seed, name, block.start))
             normal = torch.empty(len(block)).normal_(0.0, deviation, generator=generator)
-            low, high = max(block.start, start), min(block.stop, start + real)
+            low, high = max(block.start, start), min(block.stop, start + length)
             values[low - start : high - start] = normal[low - block.start : high - block.start].to(values)
 
 
 @torch.no_grad()
-def check(model: Any, device: torch.device, dtype: torch.dtype) -> None:
+def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype) -> None:
     """Raise TrainerError on all ranks if an initialized parameter has the wrong dtype, mean or standard deviation."""
-    if wrong := [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]:
-        raise TrainerError(f"{len(wrong)} parameters do not have the expected dtype {dtype}, including {wrong[0]}")
+    if mismatched := [
+        name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype
+    ]:
+        raise TrainerError(
+            f"{len(mismatched)} parameters do not have the expected dtype {dtype}, including {mismatched[0]}"
+        )
     for name, buffer in model.named_buffers():
         if buffer.is_floating_point() and (buffer.dtype != torch.float32 or not bool(buffer.isfinite().all())):
             raise TrainerError(f"buffer {name} is {buffer.dtype} or not finite; expected finite torch.float32")
     parameters = dict(model.named_parameters())
     moments = []
     for parameter in parameters.values():
-        values = local_partition(parameter)[: partition(parameter)[1]].float()
+        values = local_partition(parameter)[: partition_range(parameter)[1]].float()
         moments.append(torch.stack([values.sum(), values.square().sum(), (~values.isfinite()).sum().float()]))
     sums = torch.stack(moments).to(device)
     torch.distributed.all_reduce(sums)
     for (name, parameter), (total, squares, not_finite) in zip(parameters.items(), sums.tolist(), strict=True):
-        size = math.prod(whole_shape(parameter))
+        size = math.prod(full_shape(parameter))
         mean = total / size
         deviation = max(0.0, squares / size - mean**2) ** 0.5
-        wanted_mean = 1.0 if is_factor(name, parameter) and mean > 0.5 else 0.0
-        wanted_deviation = drawn(model) if len(gathered_shape(parameter)) > 1 else 0.0
-        tolerance = wanted_deviation * (6 / size**0.5 + 0.02) + 1e-3 * wanted_mean
-        if not_finite or abs(mean - wanted_mean) > tolerance or abs(deviation - wanted_deviation) > tolerance:
+        expected_mean = 1.0 if is_norm_scale(name, parameter) and mean > 0.5 else 0.0
+        expected_deviation = get_init_std(model) if len(gathered_shape(parameter)) > 1 else 0.0
+        tolerance = expected_deviation * (6 / size**0.5 + 0.02) + 1e-3 * expected_mean
+        if not_finite or abs(mean - expected_mean) > tolerance or abs(deviation - expected_deviation) > tolerance:
             raise TrainerError(
                 f"initialization of {name} failed: {int(not_finite)} values not finite, mean {mean:.3g}, standard"
-                f" deviation {deviation:.3g}; expected mean {wanted_mean:g}, standard deviation {wanted_deviation:g}"
+                f" deviation {deviation:.3g}; expected mean {expected_mean:g}, standard deviation {expected_deviation:g}"
             )
 
 

@@ -15,27 +15,27 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from ciuic_api.training.linear_precision import LinearPrecision
 from ciuic_trainer.train.base.errors import ConfigurationError
 
-from .precision import Chosen
+from .precision import PrecisionChoice
 
-MULTIPLE = 16
+FP8_ALIGNMENT = 16
 """FP8 hardware requires both dimensions of a weight to be multiples of this value."""
 SMALL_INPUT, SMALL_OUTPUT = 4096, 1024
 """A layer that exceeds neither size is faster in bf16 than in FP8, according to torchao's measurements on an H100."""
 
 ROUTERS = frozenset({"gate", "router"})
 """transformers uses these module names for MoE routers. They and their submodules are excluded from FP8."""
-PLAIN = frozenset({"Linear", "FalconLinear"})
+PLAIN_LINEAR_CLASSES = frozenset({"Linear", "FalconLinear"})
 """Only these plain linear classes are converted. Some routers subclass Linear with extra logic that conversion would drop."""
 
 
-def named(model: Any, config: LinearPrecision) -> tuple[set[str], set[str]]:
+def select_layers(model: Any, config: LinearPrecision) -> tuple[set[str], set[str]]:
     """Return the names of the linear layers that match `linearPrecision.fp32` and `linearPrecision.bf16`."""
-    layers = [name for name, module in model.named_modules() if type(module).__name__ in PLAIN]
-    return _matching(layers, config.fp32, "fp32"), _matching(layers, config.bf16, "bf16")
+    layers = [name for name, module in model.named_modules() if type(module).__name__ in PLAIN_LINEAR_CLASSES]
+    return _match_layers(layers, config.fp32, "fp32"), _match_layers(layers, config.bf16, "bf16")
 
 
-def _matching(layers: list[str], patterns: Iterable[str], field: str) -> set[str]:
-    found: set[str] = set()
+def _match_layers(layers: list[str], patterns: Iterable[str], field: str) -> set[str]:
+    selected: set[str] = set()
     for pattern in patterns:
         matching = {name for name in layers if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")}
         if not matching:
@@ -43,8 +43,8 @@ def _matching(layers: list[str], patterns: Iterable[str], field: str) -> set[str
                 f"training.linearPrecision.{field}: {pattern!r} matches no linear layer of the model; its layers include"
                 f" {', '.join(layers[:3])} and {layers[-1]}"
             )
-        found |= matching
-    return found
+        selected |= matching
+    return selected
 
 
 def compute_in_fp32(model: Any, names: Iterable[str]) -> None:
@@ -62,7 +62,7 @@ def _compute_in_fp32(layer: Any, *, cast_back: bool) -> None:
     layer.forward = forward
 
 
-def compute_in_fp8(model: Any, *, but: set[str], sequence_length: int, emulate: bool) -> None:
+def compute_in_fp8(model: Any, *, exclude: set[str], sequence_length: int, emulate: bool) -> None:
     """Convert the decoder's large linear layers to FP8, except those in `exclude`. `emulate` allows tests without FP8 hardware."""
     from torchao.float8 import CastConfig, Float8LinearConfig, convert_to_float8_training
 
@@ -71,27 +71,27 @@ def compute_in_fp8(model: Any, *, but: set[str], sequence_length: int, emulate: 
         for prefix, layer in model.named_modules()
         if isinstance(layer, GradientCheckpointingLayer)  # Decoder layer names vary between models.
         for name, module in layer.named_modules(prefix=prefix)
-        if type(module).__name__ in PLAIN and is_large(module) and not ROUTERS & {*name.split(".")}
+        if type(module).__name__ in PLAIN_LINEAR_CLASSES and is_large(module) and not ROUTERS & {*name.split(".")}
     }
     config = Float8LinearConfig(
         cast_config_input=CastConfig(target_dtype=torch.float8_e4m3fn),
         cast_config_weight=CastConfig(target_dtype=torch.float8_e4m3fn),
         cast_config_grad_output=CastConfig(target_dtype=torch.float8_e5m2),
-        pad_inner_dim=sequence_length % MULTIPLE != 0,
+        pad_inner_dim=sequence_length % FP8_ALIGNMENT != 0,
         emulate=emulate,
     )
-    convert_to_float8_training(model, module_filter_fn=lambda _, name: name in large - but, config=config)
+    convert_to_float8_training(model, module_filter_fn=lambda _, name: name in large - exclude, config=config)
 
 
-def in_use(chosen: Chosen, model: Any) -> Chosen:
+def get_effective_precision(precision: PrecisionChoice, model: Any) -> PrecisionChoice:
     """Return the precision actually in use, which falls back to bf16 with a warning if no layer was converted to FP8."""
-    if not chosen.fp8 or _in_fp8(model):
-        return chosen
-    remark = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
-    return chosen._replace(fp8=False, remarks=(*chosen.remarks, remark))
+    if not precision.fp8 or _find_fp8_layers(model):
+        return precision
+    warning = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
+    return precision._replace(fp8=False, warnings=(*precision.warnings, warning))
 
 
-def _in_fp8(model: Any) -> list[Any]:
+def _find_fp8_layers(model: Any) -> list[Any]:
     from torchao.float8.float8_linear import Float8Linear
 
     return [module for module in model.modules() if isinstance(module, Float8Linear)]
@@ -107,16 +107,18 @@ def compile_fp8(model: Any, device: torch.device) -> str | None:
     from torch._dynamo import config
     from torchao.float8.float8_linear import Float8Linear
 
-    layers = _in_fp8(model)
+    layers = _find_fp8_layers(model)
     sizes = {(layer.in_features, layer.out_features, layer.bias is not None): layer for layer in layers}
     config.recompile_limit = max(config.recompile_limit, 4 * len(sizes))
     for layer in sizes.values():
-        alike = torch.nn.Linear(
+        probe = torch.nn.Linear(
             layer.in_features, layer.out_features, layer.bias is not None, device, layer.weight.dtype
         )
-        inputs = torch.ones(1, MULTIPLE, layer.in_features, device=device, dtype=layer.weight.dtype, requires_grad=True)
+        inputs = torch.ones(
+            1, FP8_ALIGNMENT, layer.in_features, device=device, dtype=layer.weight.dtype, requires_grad=True
+        )
         try:
-            compiled: Any = torch.compile(Float8Linear.from_float(alike, layer.config).forward, dynamic=False)
+            compiled: Any = torch.compile(Float8Linear.from_float(probe, layer.config).forward, dynamic=False)
             compiled(inputs).sum().backward()
         except RuntimeError as error:  # All torch.compile errors derive from RuntimeError.
             return f"fp8 layers could not be compiled and will run more slowly: {type(error).__name__}: {error}"
@@ -126,15 +128,15 @@ def compile_fp8(model: Any, device: torch.device) -> str | None:
 
 
 def _compile_training(layer: Any) -> None:
-    plain = layer.forward
-    compiled: Any = torch.compile(plain, dynamic=False)  # ZeRO's gather hooks stay outside the compiled graph.
+    eager = layer.forward
+    compiled: Any = torch.compile(eager, dynamic=False)  # ZeRO's gather hooks stay outside the compiled graph.
 
     def forward(inputs: torch.Tensor) -> Any:
-        return compiled(inputs) if torch.is_grad_enabled() else plain(inputs)
+        return compiled(inputs) if torch.is_grad_enabled() else eager(inputs)
 
     layer.forward = forward
 
 
 def is_large(layer: torch.nn.Linear) -> bool:
-    fits = layer.in_features % MULTIPLE == 0 and layer.out_features % MULTIPLE == 0
+    fits = layer.in_features % FP8_ALIGNMENT == 0 and layer.out_features % FP8_ALIGNMENT == 0
     return fits and (layer.in_features > SMALL_INPUT or layer.out_features > SMALL_OUTPUT)

@@ -18,7 +18,7 @@ from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3TopkR
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.errors import ConfigurationError
 
-LOAD_OF_HOLDERS, TRAFFIC = 0.05 / 0.003, 0.02 / 0.003
+DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003
 """The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
 
 
@@ -41,7 +41,7 @@ class ExpertBalance:
         self._names, self._routers = list(routers), list(routers.values())
         self._bias_update_rate = training.model.bias_update_rate
         self._factor = training.get_aux_loss_coefficient()
-        self._holders = training.expert_parallel
+        self._devices = training.expert_parallel
         self._in_forward = False
         self._losses: list[torch.Tensor] = []
         experts = self._routers[0].num_experts if self._routers else 0
@@ -50,8 +50,8 @@ class ExpertBalance:
         self._last = self._counts
         """The last step's routed token counts over all ranks, of shape (layers, experts)."""
         for row, router in enumerate(self._routers):
-            router.register_forward_hook(self._look(row))
-        model.register_forward_hook(self._take_models_own)
+            router.register_forward_hook(self._make_router_hook(row))
+        model.register_forward_hook(self._collect_builtin_loss)
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -67,7 +67,7 @@ class ExpertBalance:
         return sum(losses, 0.0)
 
     @torch.no_grad()
-    def load(self) -> ExpertLoad | None:
+    def reduce_load(self) -> ExpertLoad | None:
         """Sum the expert load over all ranks after a step's last forward pass. Return None without DeepSeek routers."""
         if not self._routers:
             return None
@@ -77,7 +77,7 @@ class ExpertBalance:
         busiest, idle = torch.stack(((load / load.mean(dim=1, keepdim=True)).max(), (load == 0).sum())).tolist()
         return ExpertLoad(round(busiest, 3), int(idle))
 
-    def tokens(self) -> dict[str, list[int]]:
+    def token_counts(self) -> dict[str, list[int]]:
         """Return the last step's token count per expert, by router name. This synchronizes with the device."""
         return dict(zip(self._names, self._last.tolist(), strict=True))
 
@@ -92,32 +92,36 @@ class ExpertBalance:
                     router.e_score_correction_bias += move
         self._counts.zero_()
 
-    def _take_models_own(self, model: Any, _inputs: Any, outputs: Any) -> None:
+    def _collect_builtin_loss(self, model: Any, _inputs: Any, outputs: Any) -> None:
         """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is set."""
-        own = getattr(outputs, "aux_loss", None)
-        if own is None and not self._routers and getattr(model.config, "output_router_logits", False):
+        aux_loss = getattr(outputs, "aux_loss", None)
+        if aux_loss is None and not self._routers and getattr(model.config, "output_router_logits", False):
             raise ConfigurationError(
                 f"training.model.config.output_router_logits does nothing: {model.config.model_type} has no balance loss; remove it"
             )
-        if own is not None and self._in_forward and torch.is_grad_enabled():
+        if aux_loss is not None and self._in_forward and torch.is_grad_enabled():
             samples, tokens, _ = outputs.logits.shape
-            self._losses.append(model.config.router_aux_loss_coef * own * samples * tokens)
+            self._losses.append(model.config.router_aux_loss_coef * aux_loss * samples * tokens)
 
-    def _look(self, row: int) -> Any:
+    def _make_router_hook(self, row: int) -> Any:
         def hook(router: Any, inputs: tuple[torch.Tensor], outputs: tuple[torch.Tensor, ...]) -> None:
-            logits, _, chosen = outputs
+            logits, _, expert_indices = outputs
             if self._in_forward:
-                self._counts[row] += _marked(chosen, like=logits).sum(dim=0).long()
+                self._counts[row] += _multi_hot(expert_indices, like=logits).sum(dim=0).long()
             if self._factor and torch.is_grad_enabled():  # Recomputation must repeat the same operations.
                 samples, tokens, _ = inputs[0].shape
-                loss = self._factor * tokens * imbalance(router, logits, chosen, samples, self._holders)
+                loss = (
+                    self._factor * tokens * compute_balance_loss(router, logits, expert_indices, samples, self._devices)
+                )
                 if self._in_forward:
                     self._losses.append(loss)
 
         return hook
 
 
-def imbalance(router: Any, logits: torch.Tensor, chosen: torch.Tensor, samples: int, holders: int = 1) -> torch.Tensor:
+def compute_balance_loss(
+    router: Any, logits: torch.Tensor, expert_indices: torch.Tensor, samples: int, devices: int = 1
+) -> torch.Tensor:
     """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples. A perfectly balanced sample contributes 1.
 
     `logits` has shape (samples * length, experts) and `expert_indices` has shape (samples * length, top_k).
@@ -128,23 +132,28 @@ def imbalance(router: Any, logits: torch.Tensor, chosen: torch.Tensor, samples: 
     is_v3 = isinstance(router, DeepseekV3TopkRouter)
     if is_v3:
         scores = normalize(logits.sigmoid(), p=1, dim=-1)
-        chosen = scores.topk(router.top_k, dim=-1, sorted=False).indices
+        expert_indices = scores.topk(router.top_k, dim=-1, sorted=False).indices
     else:
         scores = logits.softmax(dim=-1)
     experts = scores.shape[1]
-    is_chosen = _marked(chosen, like=scores).view(samples, -1, experts)
-    often = is_chosen.mean(dim=1) * (experts / chosen.shape[1])
-    share = scores.view(samples, -1, experts).mean(dim=1)
-    total = (often * share).sum()
-    if holders == 1 or is_v3:
+    is_chosen = _multi_hot(expert_indices, like=scores).view(samples, -1, experts)
+    frequency = is_chosen.mean(dim=1) * (experts / expert_indices.shape[1])
+    probability = scores.view(samples, -1, experts).mean(dim=1)
+    total = (frequency * probability).sum()
+    if devices == 1 or is_v3:
         return total
-    is_sent = is_chosen.view(samples, -1, holders, experts // holders).amax(dim=3)
-    most: int = min(router.top_k, holders, router.topk_group * max(1, holders // router.num_group))
-    load, traffic = often.view(samples, holders, -1).mean(dim=2), is_sent.mean(dim=1) * (holders / most)
-    of_holders = (LOAD_OF_HOLDERS * load + TRAFFIC * traffic) * share.view(samples, holders, -1).sum(dim=2)
-    return total + of_holders.sum()
+    is_sent = is_chosen.view(samples, -1, devices, experts // devices).amax(dim=3)
+    max_devices_per_token: int = min(router.top_k, devices, router.topk_group * max(1, devices // router.num_group))
+    load, traffic = (
+        frequency.view(samples, devices, -1).mean(dim=2),
+        is_sent.mean(dim=1) * (devices / max_devices_per_token),
+    )
+    device_losses = (DEVICE_LOSS_WEIGHT * load + COMMUNICATION_LOSS_WEIGHT * traffic) * probability.view(
+        samples, devices, -1
+    ).sum(dim=2)
+    return total + device_losses.sum()
 
 
-def _marked(chosen: torch.Tensor, *, like: torch.Tensor) -> torch.Tensor:
+def _multi_hot(expert_indices: torch.Tensor, *, like: torch.Tensor) -> torch.Tensor:
     """Return a multi-hot mask of the selected experts, of shape (tokens, experts). Unlike bincount, this needs no device sync."""
-    return torch.zeros_like(like).scatter_(1, chosen, 1.0)
+    return torch.zeros_like(like).scatter_(1, expert_indices, 1.0)

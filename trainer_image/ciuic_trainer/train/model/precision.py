@@ -9,12 +9,12 @@ from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
 
 
-class Chosen(NamedTuple):
+class PrecisionChoice(NamedTuple):
     dtype: torch.dtype
     """The dtype of weights and activations in the forward and backward passes."""
     fp8: bool = False
     """Whether the large linear layers compute in FP8."""
-    remarks: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     """There is one warning for each fallback from the requested precision."""
 
     @property
@@ -23,22 +23,22 @@ class Chosen(NamedTuple):
         return f"{name}, fp8" if self.fp8 else name
 
 
-def choose(training: Training, device: Device) -> Chosen:
-    remarks = []
+def choose_precision(training: Training, device: Device) -> PrecisionChoice:
+    warnings = []
     dtype = _dtype(training.precision, device)
     if dtype == torch.bfloat16 and not device.has_bf16 and not device.is_cpu:
         dtype = torch.float16
-        remarks.append(f"Using fp16 with loss scaling instead of bf16, which is slow on {device.torch}.")
+        warnings.append(f"Using fp16 with loss scaling instead of bf16, which is slow on {device.torch}.")
     elif dtype == torch.float16 and not device.has_fp16:
         dtype = torch.bfloat16
-        remarks.append(f"Using bf16 without loss scaling instead of fp16, which {device.torch} does not support.")
+        warnings.append(f"Using bf16 without loss scaling instead of fp16, which {device.torch} does not support.")
     fp8 = training.precision is Precision.FP8
     if fp8 and not device.has_fp8:
         fp8 = False
-        remarks.append(
+        warnings.append(
             f"Using bf16 instead of fp8, which {device.torch} does not support. FP8 requires NVIDIA Ada, Hopper or later."
         )
-    return Chosen(dtype, fp8, tuple(remarks))
+    return PrecisionChoice(dtype, fp8, tuple(warnings))
 
 
 def _dtype(precision: Precision, device: Device) -> torch.dtype:

@@ -12,14 +12,14 @@ from ciuic_trainer.ipc.data_requests import ObjectRange
 from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.engine.adapter import local_partition
 
-from .hf_names import Part, parts
-from .weight_files import FIELD, WeightFiles, headers
-from .zero_partition import partition, whole_shape
+from .hf_names import FileTensor, split_parameter
+from .weight_files import FIELD, WeightFiles, read_headers
+from .zero_partition import full_shape, partition_range
 
 DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 
 
-class Stored(NamedTuple):
+class StoredTensor(NamedTuple):
     """Locates one tensor in a safetensors file."""
 
     file: str
@@ -29,7 +29,7 @@ class Stored(NamedTuple):
     shape: tuple[int, ...]
 
 
-class Wanted(NamedTuple):
+class TensorRead(NamedTuple):
     values: torch.Tensor
     """The flat destination tensor for the bytes that are read."""
     dtype: torch.dtype
@@ -37,56 +37,58 @@ class Wanted(NamedTuple):
     piece: ObjectRange
 
 
-class Weights:
+class WeightIndex:
     def __init__(self, files: WeightFiles, model: Any) -> None:
         """Index the pretrained tensors by name, adding the base model prefix if the files omit it, as GPT-2's do."""
         self._name = files.name
         tensors = {
-            name: Stored(file, start + entry["data_offsets"][0], entry["dtype"], tuple(entry["shape"]))
-            for file, start, entries in headers(files)
+            name: StoredTensor(file, start + entry["data_offsets"][0], entry["dtype"], tuple(entry["shape"]))
+            for file, start, entries in read_headers(files)
             for name, entry in entries.items()
             if name != "__metadata__"
         }
-        body = "" if any(name in tensors for name, _ in model.named_parameters()) else f"{model.base_model_prefix}."
-        self._tensors = {f"{body}{name}": stored for name, stored in tensors.items()}
+        prefix = "" if any(name in tensors for name, _ in model.named_parameters()) else f"{model.base_model_prefix}."
+        self._tensors = {f"{prefix}{name}": stored for name, stored in tensors.items()}
 
-    def wanted(self, parameter: str, shape: tuple[int, ...], start: int, values: torch.Tensor) -> Iterator[Wanted]:
+    def plan_reads(
+        self, parameter: str, shape: tuple[int, ...], start: int, values: torch.Tensor
+    ) -> Iterator[TensorRead]:
         """Yield the file reads that fill the flat tensor `values` with a parameter's elements, beginning at index `start`."""
-        at = 0
+        part_start = 0
         for part in self._parts(parameter, shape):
-            low, high = max(start, at), min(start + len(values), at + part.elements)
+            low, high = max(start, part_start), min(start + len(values), part_start + part.elements)
             if low < high:
-                found = self._stored(part)
-                dtype = DTYPES[found.dtype]
-                first, last = (found.start + (element - at) * dtype.itemsize for element in (low, high))
-                yield Wanted(values[low - start : high - start], dtype, ObjectRange(found.file, first, last))
-            at += part.elements
+                stored = self._find_tensor(part)
+                dtype = DTYPES[stored.dtype]
+                first, last = (stored.start + (element - part_start) * dtype.itemsize for element in (low, high))
+                yield TensorRead(values[low - start : high - start], dtype, ObjectRange(stored.file, first, last))
+            part_start += part.elements
 
-    def _parts(self, parameter: str, shape: tuple[int, ...]) -> list[Part]:
-        return [Part(parameter, shape)] if parameter in self._tensors else parts(parameter, shape)
+    def _parts(self, parameter: str, shape: tuple[int, ...]) -> list[FileTensor]:
+        return [FileTensor(parameter, shape)] if parameter in self._tensors else split_parameter(parameter, shape)
 
-    def _stored(self, part: Part) -> Stored:
-        found = self._tensors.get(part.name)
-        if found is None or found.shape != part.shape or found.dtype not in DTYPES:
-            has = f"has {part.name} as {found.dtype} {found.shape}" if found else f"has no {part.name}"
+    def _find_tensor(self, part: FileTensor) -> StoredTensor:
+        stored = self._tensors.get(part.name)
+        if stored is None or stored.shape != part.shape or stored.dtype not in DTYPES:
+            problem = f"has {part.name} as {stored.dtype} {stored.shape}" if stored else f"has no {part.name}"
             raise ConfigurationError(
-                f"{FIELD}: {self._name} {has}, but the model needs it as BF16, F16 or F32 {part.shape}; use weights that"
+                f"{FIELD}: {self._name} {problem}, but the model needs it as BF16, F16 or F32 {part.shape}; use weights that"
                 " match training.model"
             )
-        return found
+        return stored
 
 
 @torch.no_grad()
-def load(model: Any, files: WeightFiles) -> None:
+def load_pretrained_weights(model: Any, files: WeightFiles) -> None:
     """Load this rank's parameter partitions and all persistent buffers. Raises ConfigurationError on a missing or wrong tensor."""
-    weights = Weights(files, model)
-    wanted: list[Wanted] = []
+    weights = WeightIndex(files, model)
+    reads: list[TensorRead] = []
     for name, parameter in model.named_parameters():
-        start, real = partition(parameter)
-        wanted += weights.wanted(name, whole_shape(parameter), start, local_partition(parameter)[:real])
+        start, length = partition_range(parameter)
+        reads += weights.plan_reads(name, full_shape(parameter), start, local_partition(parameter)[:length])
     persistent = model.state_dict(keep_vars=True).keys()
     for name, buffer in model.named_buffers():
         if name in persistent:
-            wanted += weights.wanted(name, tuple(buffer.shape), 0, buffer.view(-1))
-    for one, data in zip(wanted, files.read([one.piece for one in wanted]), strict=True):
-        one.values.copy_(torch.frombuffer(data, dtype=one.dtype))
+            reads += weights.plan_reads(name, tuple(buffer.shape), 0, buffer.view(-1))
+    for read, data in zip(reads, files.read([read.piece for read in reads]), strict=True):
+        read.values.copy_(torch.frombuffer(data, dtype=read.dtype))

@@ -16,11 +16,11 @@ from ciuic_trainer.train.base.errors import ConfigurationError
 from ciuic_trainer.train.data import remote_files
 
 FIELD = "training.model.pretrained"
-CONFIG, INDEX, ALONE = "config.json", "model.safetensors.index.json", "model.safetensors"
+CONFIG, INDEX, SINGLE_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
 LENGTH_BYTES = 8
 """A safetensors file starts with its header length, encoded in this many bytes."""
 BATCH_BYTES = 32 * 1024**2
-AHEAD = 2
+PREFETCH_BATCHES = 2
 """At most this many batches of weights are downloading or waiting on disk at a time."""
 
 
@@ -39,61 +39,63 @@ def open_weights(path: str | None, env: RankEnv) -> WeightFiles | None:
     if path is None:
         return None
     if not path.startswith(remote_files.S3):
-        return FolderFiles(Path(path))
-    return StoreFiles(path.rstrip("/"), remote_files.folder_of(env, FIELD, path), f"weights-{env.local_rank}")
+        return LocalWeightFiles(Path(path))
+    return RemoteWeightFiles(
+        path.rstrip("/"), remote_files.require_download_dir(env, FIELD, path), f"weights-{env.local_rank}"
+    )
 
 
-class FolderFiles:
-    def __init__(self, folder: Path) -> None:
-        self.name = str(folder)
-        self.config = folder
-        self._folder = folder
+class LocalWeightFiles:
+    def __init__(self, directory: Path) -> None:
+        self.name = str(directory)
+        self.config = directory
+        self._directory = directory
         self._mapped: dict[str, memoryview] = {}
 
     def names(self) -> Sequence[str]:
-        return sorted(file.name for file in self._folder.glob("*.safetensors"))
+        return sorted(file.name for file in self._directory.glob("*.safetensors"))
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         for piece in pieces:
             if piece.file not in self._mapped:
-                with (self._folder / piece.file).open("rb") as opened:  # PyTorch needs a writable buffer.
+                with (self._directory / piece.file).open("rb") as opened:  # PyTorch needs a writable buffer.
                     self._mapped[piece.file] = memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
             yield self._mapped[piece.file][piece.start : piece.end]
 
 
-class StoreFiles:
-    def __init__(self, url: str, folder: Path, asker: str) -> None:
+class RemoteWeightFiles:
+    def __init__(self, url: str, directory: Path, requester: str) -> None:
         self.name = url
-        self._folder = folder
-        self._asker = asker
+        self._directory = directory
+        self._requester = requester
         self._batches = 0
-        self.config = self._whole(CONFIG)
+        self.config = self._download_file(CONFIG)
 
     def names(self) -> Sequence[str]:
         """Return the safetensors file names from the model's index, or the single default file if there is no index."""
-        index = DataFile(name=f"{self._asker}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
-        data_requests.request_files(self._folder, self._asker, [index])
-        text = remote_files.wait(self._folder, index.name, FIELD).read_bytes()
-        return sorted(set(json.loads(text)["weight_map"].values())) if text else [ALONE]
+        index = DataFile(name=f"{self._requester}-{INDEX}", url=f"{self.name}/{INDEX}", optional=True)
+        data_requests.request_files(self._directory, self._requester, [index])
+        text = remote_files.wait_for_download(self._directory, index.name, FIELD).read_bytes()
+        return sorted(set(json.loads(text)["weight_map"].values())) if text else [SINGLE_FILE]
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         batches = []
         for batch in _batches(pieces):
             self._batches += 1
-            batches.append(DataFile(name=f"{self._asker}-{self._batches}", url=self.name, pieces=tuple(batch)))
+            batches.append(DataFile(name=f"{self._requester}-{self._batches}", url=self.name, pieces=tuple(batch)))
         for number, file in enumerate(batches):
-            data_requests.request_files(self._folder, self._asker, batches[number : number + AHEAD])
-            data = memoryview(bytearray(remote_files.wait(self._folder, file.name, FIELD).read_bytes()))
+            data_requests.request_files(self._directory, self._requester, batches[number : number + PREFETCH_BATCHES])
+            data = memoryview(bytearray(remote_files.wait_for_download(self._directory, file.name, FIELD).read_bytes()))
             for piece in file.pieces:
                 yield data[: piece.size_bytes]
                 data = data[piece.size_bytes :]
-        data_requests.request_files(self._folder, self._asker, ())
+        data_requests.request_files(self._directory, self._requester, ())
 
-    def _whole(self, name: str) -> Path:
+    def _download_file(self, name: str) -> Path:
         """Download a small file completely, keep it on disk and return its path."""
-        file = DataFile(name=f"{self._asker}-{name}", url=f"{self.name}/{name}")
-        data_requests.request_files(self._folder, file.name, [file])
-        return remote_files.wait(self._folder, file.name, FIELD)
+        file = DataFile(name=f"{self._requester}-{name}", url=f"{self.name}/{name}")
+        data_requests.request_files(self._directory, file.name, [file])
+        return remote_files.wait_for_download(self._directory, file.name, FIELD)
 
 
 def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
@@ -109,7 +111,7 @@ def _batches(pieces: Sequence[ObjectRange]) -> Iterator[list[ObjectRange]]:
         yield batch
 
 
-def headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
+def read_headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
     """Yield the name, data offset in bytes and parsed header of each safetensors file."""
     names = files.names()
     if not names:

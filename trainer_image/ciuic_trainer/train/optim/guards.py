@@ -25,17 +25,17 @@ from ciuic_api.wire.messages import Rollback
 RECENT_STEPS = 128
 SKIPS_ALLOWED = 2
 """This many consecutive non-finite steps or loss spikes are tolerated. One more triggers a rollback."""
-LOWER, LOWEST = 0.5, 0.125
-LEAST_SIGMA = 0.01
+LR_REDUCTION, MIN_LR_FACTOR = 0.5, 0.125
+MIN_RELATIVE_SIGMA = 0.01
 """The minimum standard deviation of the loss, relative to its mean. It prevents false spikes when the loss is nearly constant."""
-LEAST_LOG_SIGMA = 0.25
+MIN_LOG_SIGMA = 0.25
 """The minimum standard deviation of the log gradient norm, which puts the six-sigma spike threshold at 4.5 times the usual norm.
 
 Without it, 15 of 10,000 healthy steps of the tiny model counted as spikes, at only 1.4 to 1.9 times the usual norm.
 """
-DAMAGED_STEPS = 5
+FAULTY_RANK_STEPS = 5
 """A rank that alone has non-finite losses for this many consecutive steps is faulty: shuffled bad samples would hit others too."""
-BLACKLIST_LIMIT = 1024
+MAX_EXCLUDED_SAMPLES = 1024
 """If more samples than this are excluded for non-finite losses, the job fails so that the user checks the data."""
 BAD_MICRO_BATCHES = 16
 """The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole micro-batch."""
@@ -59,78 +59,78 @@ class Verdict(enum.StrEnum):
         return self not in (Verdict.GOOD, Verdict.OVERFLOW)
 
     @property
-    def speaks_of_damage(self) -> bool:
+    def suggests_divergence(self) -> bool:
         """Whether repeated steps with this verdict indicate a diverged model. Gradient spikes alone are transient."""
         return self.bad and self is not Verdict.GRADIENT_SPIKE
 
 
-class Start(msgspec.Struct, frozen=True, kw_only=True):
+class StepStart(msgspec.Struct, frozen=True, kw_only=True):
     """Records the step count and data cursor at the start of a training step."""
 
-    completed: int = msgspec.field(default=0, name="completed_steps")
+    completed_steps: int = msgspec.field(default=0, name="completed_steps")
     """The number of steps completed before this step."""
-    place: int = msgspec.field(default=0, name="cursor")
+    cursor: int = msgspec.field(default=0, name="cursor")
     """The position of the step's first sample in the shuffled order."""
     micro_steps: int = 1
 
 
-class Rate(msgspec.Struct, frozen=True, kw_only=True):
+class LrReduction(msgspec.Struct, frozen=True, kw_only=True):
     """Records how far the learning rate has been reduced because of bad steps."""
 
     factor: float = 1.0
-    changed_at: int = msgspec.field(default=0, name="changed_at_step")
+    changed_at_step: int = msgspec.field(default=0, name="changed_at_step")
     last_bad_step: int | None = None
 
 
 class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[float, ...] = ()
-    norms: tuple[float, ...] = msgspec.field(default=(), name="gradient_norms")
+    gradient_norms: tuple[float, ...] = msgspec.field(default=(), name="gradient_norms")
     """The gradient norms of recent finite steps. Like `losses`, they include spikes, so that the baseline adapts."""
-    newest: Start = msgspec.field(default=Start(), name="latest_step")
+    latest_step: StepStart = msgspec.field(default=StepStart(), name="latest_step")
     """The latest step, ignoring fp16 overflows, many of which can occur between a harmful update and the first bad step."""
-    damaged_in_a_row: int = msgspec.field(default=0, name="consecutive_bad_steps")
+    consecutive_bad_steps: int = msgspec.field(default=0, name="consecutive_bad_steps")
     """The number of consecutive steps with a non-finite value or a loss spike."""
-    suspect: Start = msgspec.field(default=Start(), name="suspect_step")
+    suspect_step: StepStart = msgspec.field(default=StepStart(), name="suspect_step")
     """The step just before the consecutive bad steps. Its update may have damaged the weights."""
-    previous: Start = msgspec.field(default=Start(), name="previous_step")
+    previous_step: StepStart = msgspec.field(default=StepStart(), name="previous_step")
     """The step that preceded `latest_step`."""
-    innocent: Start = msgspec.field(default=Start(), name="last_good_step")
+    last_good_step: StepStart = msgspec.field(default=StepStart(), name="last_good_step")
     """The step before `suspect_step`. Its samples are evaluated again to test whether the model got worse."""
-    rate_before: Rate = msgspec.field(default=Rate(), name="lr_before_bad_steps")
+    lr_before_bad_steps: LrReduction = msgspec.field(default=LrReduction(), name="lr_before_bad_steps")
     """The learning rate reduction that was in effect before the consecutive bad steps."""
     last_bad_step: int | None = None
     """The most recent step with a spike or a non-finite value that was not attributed to specific samples."""
-    rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
-    rate_changed_at: int = msgspec.field(default=0, name="lr_changed_at_step")
-    blacklist: tuple[int, ...] = msgspec.field(default=(), name="excluded_samples")
+    lr_factor: float = msgspec.field(default=1.0, name="lr_factor")
+    lr_changed_at_step: int = msgspec.field(default=0, name="lr_changed_at_step")
+    excluded_samples: tuple[int, ...] = msgspec.field(default=(), name="excluded_samples")
     """The sorted indices of the samples that are excluded because they caused a non-finite loss."""
     bad_rank: int | None = None
     """The only rank with non-finite losses in the latest step, or None if there was not exactly one."""
     bad_rank_steps: int = 0
     """The number of consecutive steps in which only `bad_rank` had non-finite losses."""
-    skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
+    skipped_samples: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
     """The sample ranges to skip after a rollback. Ranges behind the data cursor are dropped."""
 
 
-def judge(config: Guards, state: GuardState, loss: float, norm: float) -> Verdict:
+def classify_step(config: Guards, state: GuardState, loss: float, norm: float) -> Verdict:
     """Classify a step as good, non-finite or a spike from its loss and gradient norm, before the update is applied."""
     if not math.isfinite(loss):
         return Verdict.LOSS_NOT_FINITE
     if not math.isfinite(norm):
         return Verdict.GRADIENT_NOT_FINITE
     if config.spike_sigma and len(state.losses) >= config.spike_window_steps // 2:
-        if loss > _limit(config.spike_sigma, state.losses):
+        if loss > _spike_threshold(config.spike_sigma, state.losses):
             return Verdict.LOSS_SPIKE
-        if norm > _log_limit(config.spike_sigma, state.norms):
+        if norm > _log_spike_threshold(config.spike_sigma, state.gradient_norms):
             return Verdict.GRADIENT_SPIKE
     return Verdict.GOOD
 
 
-def after(
+def update_guard_state(
     config: Guards,
     state: GuardState,
     step: int,
-    place: int,
+    cursor: int,
     verdict: Verdict,
     loss: float,
     norm: float,
@@ -140,16 +140,18 @@ def after(
     """Return the guard state after an applied or skipped step. `bad_samples` maps samples with a non-finite loss to their ranks."""
     if verdict is Verdict.OVERFLOW:
         return state
-    newest = Start(completed=step - 1, place=place, micro_steps=micro_steps)
-    changes: dict[str, object] = {"newest": newest, "previous": state.newest}
+    newest = StepStart(completed_steps=step - 1, cursor=cursor, micro_steps=micro_steps)
+    changes: dict[str, object] = {"newest": newest, "previous": state.latest_step}
     if not bad_samples:
-        changes["damaged_in_a_row"] = state.damaged_in_a_row + 1 if verdict.speaks_of_damage else 0
-        if not state.damaged_in_a_row:
-            rate = Rate(factor=state.rate_factor, changed_at=state.rate_changed_at, last_bad_step=state.last_bad_step)
-            changes |= {"suspect": state.newest, "innocent": state.previous, "rate_before": rate}
+        changes["damaged_in_a_row"] = state.consecutive_bad_steps + 1 if verdict.suggests_divergence else 0
+        if not state.consecutive_bad_steps:
+            rate = LrReduction(
+                factor=state.lr_factor, changed_at_step=state.lr_changed_at_step, last_bad_step=state.last_bad_step
+            )
+            changes |= {"suspect": state.latest_step, "innocent": state.previous_step, "rate_before": rate}
     if verdict.finite:
         changes["losses"] = (*state.losses, loss)[-config.spike_window_steps :]
-        changes["norms"] = (*state.norms, norm)[-config.spike_window_steps :]
+        changes["norms"] = (*state.gradient_norms, norm)[-config.spike_window_steps :]
     bad_ranks = {*bad_samples.values()}
     if len(bad_ranks) == 1:
         (bad_rank,) = bad_ranks
@@ -158,75 +160,81 @@ def after(
     else:
         changes |= {"bad_rank": None, "bad_rank_steps": 0}
     if bad_samples:
-        changes["blacklist"] = tuple(sorted({*state.blacklist, *bad_samples}))
+        changes["blacklist"] = tuple(sorted({*state.excluded_samples, *bad_samples}))
     elif verdict.bad:
         repeated = state.last_bad_step is not None and step - state.last_bad_step <= RECENT_STEPS
         changes["last_bad_step"] = step
-        if repeated and state.rate_factor > LOWEST:
-            changes |= {"rate_factor": state.rate_factor * LOWER, "rate_changed_at": step}
-    elif state.rate_factor < 1.0 and step - max(state.last_bad_step or 0, state.rate_changed_at) >= RECENT_STEPS:
-        changes |= {"rate_factor": state.rate_factor / LOWER, "rate_changed_at": step}
+        if repeated and state.lr_factor > MIN_LR_FACTOR:
+            changes |= {"rate_factor": state.lr_factor * LR_REDUCTION, "rate_changed_at": step}
+    elif state.lr_factor < 1.0 and step - max(state.last_bad_step or 0, state.lr_changed_at_step) >= RECENT_STEPS:
+        changes |= {"rate_factor": state.lr_factor / LR_REDUCTION, "rate_changed_at": step}
     return msgspec.structs.replace(state, **changes)
 
 
-def back(since: Start, place: int, why: str, restored: int | None = None) -> Rollback:
+def build_rollback(since: StepStart, cursor: int, message: str, restored: int | None = None) -> Rollback:
     """Build a request to roll back to before the step `since` and skip the samples from there up to `cursor`.
 
     If a recent rollback did not go far enough, `restored` is the step it resumed from, and this request goes further back.
     """
-    to_step = since.completed if restored is None else min(since.completed, restored - 1)
+    to_step = since.completed_steps if restored is None else min(since.completed_steps, restored - 1)
     return Rollback(
-        message=why,
+        message=message,
         to_step=max(0, to_step),
-        skip=Skip(first=since.place, end=place, rate_factor=LOWER) if place else None,
+        skip=Skip(first=since.cursor, end=cursor, rate_factor=LR_REDUCTION) if cursor else None,
     )
 
 
-def gone_back(state: GuardState, skips: Sequence[Skip], step: int) -> GuardState:
+def apply_rollbacks(state: GuardState, skips: Sequence[Skip], step: int) -> GuardState:
     """Add the skipped sample ranges and learning rate reductions of later rollbacks to the state restored at `step`."""
     if not skips:
         return state
-    factor = max(LOWEST, state.rate_factor * math.prod(skip.rate_factor for skip in skips))
-    return msgspec.structs.replace(state, skips=(*state.skips, *skips), rate_factor=factor, rate_changed_at=step)
+    factor = max(MIN_LR_FACTOR, state.lr_factor * math.prod(skip.rate_factor for skip in skips))
+    return msgspec.structs.replace(
+        state, skipped_samples=(*state.skipped_samples, *skips), lr_factor=factor, lr_changed_at_step=step
+    )
 
 
-def is_usual(config: Guards, state: GuardState, loss: float) -> bool:
+def is_normal_loss(config: Guards, state: GuardState, loss: float) -> bool:
     """Return whether a loss is within the spike threshold of the losses recorded before the latest bad steps."""
-    before = state.losses[: -state.damaged_in_a_row]
-    return bool(before) and loss <= _limit(config.spike_sigma, before)
+    before = state.losses[: -state.consecutive_bad_steps]
+    return bool(before) and loss <= _spike_threshold(config.spike_sigma, before)
 
 
-def with_other_data(state: GuardState) -> GuardState:
+def reset_spike_baseline(state: GuardState) -> GuardState:
     """Clear the spike baseline after the data has changed, and undo learning rate cuts caused by the latest bad steps."""
-    if state.damaged_in_a_row:
-        rate = state.rate_before
+    if state.consecutive_bad_steps:
+        rate = state.lr_before_bad_steps
         state = msgspec.structs.replace(
-            state, rate_factor=rate.factor, rate_changed_at=rate.changed_at, last_bad_step=rate.last_bad_step
+            state, lr_factor=rate.factor, lr_changed_at_step=rate.changed_at_step, last_bad_step=rate.last_bad_step
         )
-    return msgspec.structs.replace(state, losses=(), norms=(), damaged_in_a_row=0)
+    return msgspec.structs.replace(state, losses=(), gradient_norms=(), consecutive_bad_steps=0)
 
 
-def passed(state: GuardState, place: int, count: int) -> tuple[GuardState, int]:
+def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[GuardState, int]:
     """Advance the data cursor until the next `count` samples overlap no skipped range. Return the new state and cursor."""
-    while skip := next((one for one in state.skips if one.first < place + count and place < one.end), None):
-        place = skip.end
-    ahead = tuple(skip for skip in state.skips if skip.end > place)
-    return (state if ahead == state.skips else msgspec.structs.replace(state, skips=ahead)), place
+    while skip := next(
+        (span for span in state.skipped_samples if span.first < cursor + count and cursor < span.end), None
+    ):
+        cursor = skip.end
+    remaining = tuple(skip for skip in state.skipped_samples if skip.end > cursor)
+    return (
+        state if remaining == state.skipped_samples else msgspec.structs.replace(state, skipped_samples=remaining)
+    ), cursor
 
 
-def bad_rows(finite: Collection[bool]) -> list[int]:
+def find_bad_micro_batches(finite: Collection[bool]) -> list[int]:
     """Return the indices of the micro-batches with a non-finite loss. If they are the majority, blame the model and return []."""
-    rows = [number for number, is_finite in enumerate(finite) if not is_finite]
-    return rows if 2 * len(rows) <= len(finite) else []
+    indices = [number for number, is_finite in enumerate(finite) if not is_finite]
+    return indices if 2 * len(indices) <= len(finite) else []
 
 
-def _limit(sigma: float, values: Sequence[float]) -> float:
+def _spike_threshold(sigma: float, values: Sequence[float]) -> float:
     mean = statistics.fmean(values)
-    return mean + sigma * max(statistics.pstdev(values, mean), LEAST_SIGMA * abs(mean))
+    return mean + sigma * max(statistics.pstdev(values, mean), MIN_RELATIVE_SIGMA * abs(mean))
 
 
-def _log_limit(sigma: float, values: Sequence[float]) -> float:
+def _log_spike_threshold(sigma: float, values: Sequence[float]) -> float:
     """Return the spike threshold for gradient norms. It uses log space, because healthy norms have a long upper tail."""
     logarithms = [math.log(max(value, sys.float_info.min)) for value in values]
     mean = statistics.fmean(logarithms)
-    return math.exp(mean + sigma * max(statistics.pstdev(logarithms, mean), LEAST_LOG_SIGMA))
+    return math.exp(mean + sigma * max(statistics.pstdev(logarithms, mean), MIN_LOG_SIGMA))

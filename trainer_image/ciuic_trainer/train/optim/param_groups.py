@@ -16,7 +16,7 @@ _LAYER = re.compile(r"\.(\d+)\.")
 """The first number in a parameter's name is its layer index."""
 
 
-class Rates(NamedTuple):
+class LearningRates(NamedTuple):
     """Holds the lowest and highest learning rate over all parameter groups at one step."""
 
     lowest: float
@@ -26,45 +26,45 @@ class Rates(NamedTuple):
         return f"{self.highest:.3e}" if self.lowest == self.highest else f"{self.lowest:.3e} to {self.highest:.3e}"
 
 
-def parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
+def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
     """Return the non-empty parameter groups for torch.optim.AdamW."""
     layers = training.model.dimensions().layers
     parameters = dict(model.named_parameters())
-    layer = layers_of(list(parameters), layers)
+    layer = assign_layers(list(parameters), layers)
     groups = []
     for band in group_layers(training.learning_rate, layers):
         for name, decay, is_matrix in (("decay", training.weight_decay, True), ("no-decay", 0.0, False)):
-            chosen = [
+            members = [
                 parameter
                 for path, parameter in parameters.items()
                 if band.first <= layer[path] <= band.last and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
             warmup = compute_warmup_steps(training.learning_rate, band, layers)
-            groups.append({"name": _name(band, name), "params": chosen, "weight_decay": decay, "warmup": warmup})
+            groups.append({"name": _name(band, name), "params": members, "weight_decay": decay, "warmup": warmup})
     return [group for group in groups if group["params"]]
 
 
-def layers_of(paths: Sequence[str], layers: int) -> dict[str, int]:
+def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
     """Map parameter names, given in model order, to layer numbers from 1 to `layers`.
 
     The embedding counts as part of the first layer. The final norm and the output head count as part of the last.
     """
-    found: dict[str, int] = {}
-    beside = 1
+    layer_numbers: dict[str, int] = {}
+    default_layer = 1
     for path in paths:
         if number := _LAYER.search(path):
-            beside = layers
-        found[path] = int(number[1]) + 1 if number else beside
-    return found
+            default_layer = layers
+        layer_numbers[path] = int(number[1]) + 1 if number else default_layer
+    return layer_numbers
 
 
-def set_rates(engine: Engine, training: Training, step: int, factor: float) -> Rates:
+def set_learning_rates(engine: Engine, training: Training, step: int, factor: float) -> LearningRates:
     """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
     for group in engine.param_groups:
         planned = compute_learning_rate(training.learning_rate, step, training.steps, group["warmup"])
         group["lr"] = planned * factor
     rates = [group["lr"] for group in engine.param_groups]
-    return Rates(min(rates), max(rates))
+    return LearningRates(min(rates), max(rates))
 
 
 def _name(band: LayerGroup, decay: str) -> str:

@@ -8,11 +8,11 @@ import msgspec
 
 from ciuic_api.training.learning_rate import ReduceOnPlateau
 
-FLAT_WINDOWS = 2
+PATIENCE_WINDOWS = 2
 """The learning rate drops after this many consecutive windows without improvement. A single one may be noise."""
 
 
-class Annealing(msgspec.Struct, frozen=True, kw_only=True):
+class PlateauState(msgspec.Struct, frozen=True, kw_only=True):
     factor: float = 1.0
     """The multiplier on the scheduled learning rate."""
     loss_sum: float = 0.0
@@ -20,16 +20,16 @@ class Annealing(msgspec.Struct, frozen=True, kw_only=True):
     loss_count: int = 0
     previous_mean: float | None = None
     """The mean loss of the previous window of steps."""
-    flat_windows: int = msgspec.field(default=0, name="plateau_windows")
+    plateau_windows: int = msgspec.field(default=0, name="plateau_windows")
     """The number of consecutive windows in which the loss did not improve."""
 
 
-def measured_anew(state: Annealing) -> Annealing:
+def reset_loss_history(state: PlateauState) -> PlateauState:
     """Discard the loss history after the data has changed, but keep the learning rate factor."""
-    return Annealing(factor=state.factor)
+    return PlateauState(factor=state.factor)
 
 
-def observe(config: ReduceOnPlateau | None, state: Annealing, loss: float) -> Annealing:
+def observe_loss(config: ReduceOnPlateau | None, state: PlateauState, loss: float) -> PlateauState:
     """Record the loss of an applied step, and lower the learning rate factor if the loss has plateaued."""
     if config is None:
         return state
@@ -37,9 +37,9 @@ def observe(config: ReduceOnPlateau | None, state: Annealing, loss: float) -> An
     if state.loss_count < config.window_steps:
         return state
     mean = state.loss_sum / state.loss_count
-    falls = state.previous_mean is None or state.previous_mean - mean >= config.min_improvement * state.previous_mean
-    flat_windows = 0 if falls else state.flat_windows + 1
+    improved = state.previous_mean is None or state.previous_mean - mean >= config.min_improvement * state.previous_mean
+    plateau_windows = 0 if improved else state.plateau_windows + 1
     factor = state.factor
-    if flat_windows == FLAT_WINDOWS:
-        flat_windows, factor = 0, min(factor, max(config.floor, factor * config.factor))
-    return Annealing(factor=factor, previous_mean=mean, flat_windows=flat_windows)
+    if plateau_windows == PATIENCE_WINDOWS:
+        plateau_windows, factor = 0, min(factor, max(config.floor, factor * config.factor))
+    return PlateauState(factor=factor, previous_mean=mean, plateau_windows=plateau_windows)

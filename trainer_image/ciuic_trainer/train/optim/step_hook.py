@@ -6,18 +6,18 @@ from collections.abc import Callable
 import torch
 
 from ciuic_trainer.train.engine.adapter import Engine
-from ciuic_trainer.train.engine.nonfinite import first_bad_gradient
+from ciuic_trainer.train.engine.nonfinite import find_nonfinite_gradient
 
 from .guards import Verdict
 
 
-class NormGate:
+class OptimizerStepHook:
     """Runs optimizer steps and records the outcome of the latest one, which is the same on all ranks."""
 
     def __init__(self, engine: Engine, device: torch.device) -> None:
         self._engine = engine
         self._device = device
-        self._judge: Callable[[float], Verdict] = lambda _: Verdict.GOOD
+        self._classify: Callable[[float], Verdict] = lambda _: Verdict.GOOD
         self.norm = math.nan
         """The gradient norm before clipping."""
         self.verdict = Verdict.GOOD
@@ -29,12 +29,12 @@ class NormGate:
             on_scale_update=self._lower_scale_after_overflow,
         )
 
-    def step(self, judge: Callable[[float], Verdict]) -> None:
+    def step(self, classify: Callable[[float], Verdict]) -> None:
         """Run an optimizer step. The update is applied only if `judge` accepts the gradient norm."""
-        self._judge = judge
+        self._classify = classify
         self.verdict, self.norm, self.bad_gradient = Verdict.OVERFLOW, math.inf, None
         self._engine.step()
-        if self.verdict is Verdict.OVERFLOW and (verdict := judge(1.0)) is Verdict.LOSS_NOT_FINITE:
+        if self.verdict is Verdict.OVERFLOW and (verdict := classify(1.0)) is Verdict.LOSS_NOT_FINITE:
             self.verdict = verdict
         if self.verdict is Verdict.GOOD:
             # DeepSpeed would raise the scale before unscaling the gradients, which would halve them.
@@ -50,7 +50,7 @@ class NormGate:
 
     def _check_norm(self, norm: float) -> bool:
         """Record the verdict while the gradients still exist, and return whether to apply the update."""
-        self.norm, self.verdict = norm, self._judge(norm)
+        self.norm, self.verdict = norm, self._classify(norm)
         if not math.isfinite(norm):
-            self.bad_gradient = first_bad_gradient(self._engine, self._device)
+            self.bad_gradient = find_nonfinite_gradient(self._engine, self._device)
         return self.verdict is Verdict.GOOD
