@@ -78,17 +78,17 @@ spec:
             - nodes
             x-kubernetes-validations:
             - message: 'exactly one of training and command must be given: training for the built-in trainer, command for
-                your own script'
+                a custom script'
               rule: has(self.training) != has(self.command)
-            - message: command starts ranks itself, and as it is run once for each rank, each would train a model alone; write
-                the script without its launcher, as [python, train.py]
+            - message: 'command must not use a launcher such as torchrun: it already runs once per rank, so each rank would
+                train a separate model; run the script directly, for example [python, train.py]'
               rule: '!has(self.command) || self.nodes * self.ranksPerNode == 1 || self.command.exists(word, word.contains(''--nnodes'')
                 || word.contains(''--num_machines'')) || !([''torchrun'', ''deepspeed'', ''accelerate''].exists(name, self.command[0]
                 == name || self.command[0].endsWith(''/'' + name)) || self.command.exists(word, word in [''torch.distributed.run'',
                 ''torch.distributed.launch'', ''accelerate.commands.launch''] || word.matches(''(^|[\\n;&|(]) *(exec +)?([^
                 \\n#]*/)?(python3? +-m +)?(torchrun|deepspeed|accelerate +launch|torch[.]distributed[.](run|launch)) '')))'
-            - message: checkpoint.memory.sizeLimit is required with command, whose state nobody can estimate; write three times
-                what the ranks of a pod keep, for example 24Gi
+            - message: checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is
+                unknown; set it to 3 times the checkpoint size per pod, for example 24Gi
               rule: '!has(self.command) || !has(self.checkpoint) || has(self.checkpoint.memory) && has(self.checkpoint.memory.sizeLimit)'
             - message: training.rankWeights must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || size(self.training.rankWeights) == self.nodes
@@ -96,8 +96,8 @@ spec:
             - message: training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks
               rule: '!has(self.training) || self.training.expertParallel <= 1 || self.nodes * self.ranksPerNode % self.training.expertParallel
                 == 0'
-            - message: 'cache is required for training.data in S3: its shards are kept on a disk of the node; add cache: {}
-                for one that lives as long as the pod'
+            - message: 'cache is required for training.data in S3, because shards are downloaded to a local disk; add cache:
+                {} to use an emptyDir volume'
               rule: '!has(self.training) || has(self.cache) || !(has(self.training.data.sources) ? self.training.data.sources.exists(s,
                 s.path.startsWith(''s3://'')) : self.training.data.path.startsWith(''s3://''))'
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
@@ -105,21 +105,21 @@ spec:
             properties:
               nodes:
                 type: integer
-                description: Rank pods, each on whatever node it fits.
+                description: The number of training pods. Several pods can be scheduled on the same Kubernetes node.
                 x-kubernetes-validations:
                 - message: nodes must be from 1 to 4096; it is the number of rank pods
                   rule: self >= 1 && self <= 4096
               ranksPerNode:
                 type: integer
-                description: Training processes in each pod, one per accelerator.
+                description: The number of training processes in each pod, one per accelerator.
                 default: 1
                 x-kubernetes-validations:
                 - message: ranksPerNode must be from 1 to 64; it is the number of accelerators of a pod
                   rule: self >= 1 && self <= 64
               accelerator:
                 type: string
-                description: 'Vendor of the devices: resource name, collective backend and environment follow from it. `custom`:
-                  from customAccelerator.'
+                description: The accelerator vendor, which determines the resource name, collective backend and environment
+                  variables. With `custom`, they come from customAccelerator.
                 default: nvidia
                 enum:
                 - nvidia
@@ -129,15 +129,15 @@ spec:
                 - custom
               customAccelerator:
                 type: object
-                description: Devices of a vendor that has no name here. PyTorch must know them, by itself or by the plugin,
-                  and DeepSpeed too.
+                description: Describes an accelerator that is not built in. Both DeepSpeed and PyTorch (natively or through
+                  a plugin) must support it.
                 required:
                 - device
                 - backend
                 properties:
                   resource:
                     type: string
-                    description: 'Asked for once per rank. Absent: nothing is asked for.'
+                    description: The Kubernetes extended resource to request once per rank. By default, no resource is requested.
                     maxLength: 253
                     x-kubernetes-validations:
                     - message: customAccelerator.resource must be an extended resource as `kubectl describe node` shows it,
@@ -145,23 +145,23 @@ spec:
                       rule: self.matches('^[a-z0-9.-]+/[A-Za-z0-9._-]+$')
                   device:
                     type: string
-                    description: 'Device module of torch, and DeepSpeed''s DS_ACCELERATOR: xpu, hpu ...'
+                    description: The torch device type, such as xpu or hpu. It is also used as DeepSpeed's DS_ACCELERATOR.
                     minLength: 1
                     maxLength: 32
                   backend:
                     type: string
-                    description: 'Of torch.distributed: xccl, hccl ...'
+                    description: The torch.distributed backend, such as xccl or hccl.
                     minLength: 1
                     maxLength: 32
                   environmentPrefix:
                     type: string
-                    description: 'Of the collective library''s variables: `network.interface` is then said as PREFIX_SOCKET_IFNAME
-                      too.'
+                    description: The prefix of the collective library's environment variables. `network.interface` is exported
+                      as `<prefix>_SOCKET_IFNAME`.
                     minLength: 1
                     maxLength: 32
                   plugin:
                     type: string
-                    description: Python module of the image that is imported before torch is asked for the device.
+                    description: A Python module in the image that is imported to register the device with torch.
                     minLength: 1
                     maxLength: 128
               image:
@@ -172,28 +172,28 @@ spec:
                 maxLength: 1024
               training:
                 type: object
-                description: 'The built-in DeepSpeed ZeRO-3 trainer. All defaults are for the tiny model: with another one,
-                  state at least sequenceLength, learningRate and data.'
+                description: Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For
+                  any other model, set at least sequenceLength, learningRate and data.
                 required:
                 - steps
                 x-kubernetes-validations:
                 - message: training.rankWeights has no effect with autoRankWeights; remove one of the two
                   rule: '!has(self.rankWeights) || !self.autoRankWeights'
-                - message: 'training.rankWeights and autoRankWeights need a number above 1 as microBatchSize: each rank has
-                    at least one sample; state it, or remove them'
+                - message: training.rankWeights and autoRankWeights require a microBatchSize above 1, because each rank gets
+                    at least one sample; raise microBatchSize, or remove these fields
                   rule: '!(has(self.rankWeights) || self.autoRankWeights) || (type(self.microBatchSize) == int && self.microBatchSize
                     > 1) || has(self.deepspeedConfigMap) || (has(self.deepspeed) && has(self.deepspeed.train_micro_batch_size_per_gpu)
                     && self.deepspeed.train_micro_batch_size_per_gpu > 1)'
-                - message: training.microBatchSize auto divides the samples of a step, whose number must be fixed; write a
-                    number, or remove accumulation.mode
+                - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
+                    a number, or remove accumulation.mode
                   rule: type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'
-                - message: training.microBatchSize auto divides the samples that each rank has in a step, and gradientAccumulation
-                    says how many these are; raise it, 16 is a start
+                - message: training.microBatchSize auto requires gradientAccumulation above 1; set it to the number of samples
+                    per rank and optimizer step, for example 16
                   rule: type(self.microBatchSize) == int || (has(self.gradientAccumulation) && self.gradientAccumulation >
                     1) || has(self.deepspeedConfigMap) || (has(self.deepspeed) && has(self.deepspeed.gradient_accumulation_steps)
                     && self.deepspeed.gradient_accumulation_steps > 1)
-                - message: 'training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
-                    parameters, and its default is for the tiny model; state it: DeepSeek-V2-Lite was trained with 4.2e-4'
+                - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
+                    parameters, and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
                     <= 100000000) || self.learningRate.peak <= 0.002
                 - message: 'training.data is required for this model: the bundled sample text is only for the Tiny test model;
@@ -206,12 +206,11 @@ spec:
                 - message: training.linearPrecision.bf16 requires precision fp8; set that, or remove the list
                   rule: size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeedConfigMap) ||
                     (has(self.deepspeed) && has(self.deepspeed.fp8) && self.deepspeed.fp8.enabled)
-                - message: training.auxLossCoefficient is for DeepSeek's experts, which no other model_type of model.config
-                    has; remove it
+                - message: training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it
                   rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || self.model.config.model_type
                     in [''deepseek_v2'', ''deepseek_v3'']'
-                - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;
-                    lower it
+                - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with
+                    model.config; lower it
                   rule: 'self.expertParallel <= 1 || (!has(self.model.config) && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts
                     : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset)
                     ? self.model.preset : ''Tiny'')]) % self.expertParallel == 0)'
@@ -224,27 +223,25 @@ spec:
                 properties:
                   steps:
                     type: integer
-                    description: Optimizer steps after which the job is complete.
+                    description: The total number of optimizer steps to train for.
                     x-kubernetes-validations:
                     - message: training.steps must be from 1 to 1000000000; it is the number of optimizer steps
                       rule: self >= 1 && self <= 1000000000
                   model:
                     type: object
-                    description: 'What is trained. Name a preset, and give beside it the sizes that shall be others: each
-                      one given wins, each one left out is the preset''s. Or give `config`, for any other causal language
-                      model.'
+                    description: The model to train. Choose a DeepSeek preset and optionally override individual sizes, which
+                      are named as in config.json but in camelCase. For any other causal language model, set `config` instead.
                     default:
                       biasUpdateRate: 0.001
                     x-kubernetes-validations:
-                    - message: training.model.config describes the whole model; remove preset and the size fields, or
-                        remove config
+                    - message: training.model.config describes the whole model; remove preset and the size fields, or remove
+                        config
                       rule: '!has(self.config) || !(has(self.preset) || has(self.vocabSize) || has(self.hiddenSize) || has(self.numHiddenLayers)
                         || has(self.firstKDenseReplace) || has(self.numAttentionHeads) || has(self.qLoraRank) || has(self.kvLoraRank)
                         || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
                         || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
                         || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
-                    - message: 'training.model.parameters must be set if and only if config is set;
-                        add or remove it'
+                    - message: training.model.parameters must be set if and only if config is set; add or remove it
                       rule: has(self.config) == has(self.parameters)
                     - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
                       rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
@@ -256,7 +253,8 @@ spec:
                         3, ''DeepSeek-V3'': 4}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.nGroup) ? self.nGroup
                         : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
-                    - message: training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups; lower numExpertsPerTok
+                    - message: training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups;
+                        lower numExpertsPerTok
                       rule: '(has(self.numExpertsPerTok) ? self.numExpertsPerTok : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 6,
                         ''DeepSeek-V2'': 6, ''DeepSeek-V3'': 8}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.nGroup)
                         ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
@@ -269,7 +267,8 @@ spec:
                         160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) >= 2 * (has(self.nGroup)
                         ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
                         ? self.preset : ''Tiny'')])'
-                    - message: 'training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions; add or subtract 1'
+                    - message: 'training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions;
+                        add or subtract 1'
                       rule: '!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0'
                     - message: training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace
                       rule: '(has(self.firstKDenseReplace) ? self.firstKDenseReplace : {''Tiny'': 1, ''DeepSeek-V2-Lite'':
@@ -279,8 +278,8 @@ spec:
                     properties:
                       preset:
                         type: string
-                        description: 'A DeepSeek model with the sizes that were published: latent attention, mixture of experts.
-                          Absent: Tiny, which trains on two CPU cores.'
+                        description: A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts
+                          (MoE) layers. Defaults to Tiny, a test model that trains on two CPU cores.
                         enum:
                         - Tiny
                         - DeepSeek-V2-Lite
@@ -288,153 +287,154 @@ spec:
                         - DeepSeek-V3
                       vocabSize:
                         type: integer
-                        description: 'Rows of the embedding; at least the vocabulary of the data''s tokenizer. Presets: Tiny
-                          1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
+                        description: 'The vocabulary size of the model. It must be at least that of the data''s tokenizer.
+                          Presets: Tiny 1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
                         x-kubernetes-validations:
                         - message: training.model.vocabSize must be from 256 to 4194304; omit it to use the preset's value
                           rule: self >= 256 && self <= 4194304
                       hiddenSize:
                         type: integer
-                        description: 'Width of the residual stream. Presets: Tiny 64, DeepSeek-V2-Lite 2048, DeepSeek-V2 5120,
-                          DeepSeek-V3 7168.'
+                        description: 'The dimension of the hidden states. Presets: Tiny 64, DeepSeek-V2-Lite 2048, DeepSeek-V2
+                          5120, DeepSeek-V3 7168.'
                         x-kubernetes-validations:
                         - message: training.model.hiddenSize must be from 8 to 65536; omit it to use the preset's value
                           rule: self >= 8 && self <= 65536
                       numHiddenLayers:
                         type: integer
-                        description: 'Decoder layers, dense and mixture together. Presets: Tiny 3, DeepSeek-V2-Lite 27, DeepSeek-V2
-                          60, DeepSeek-V3 61.'
+                        description: 'The total number of decoder layers, both dense and MoE. Presets: Tiny 3, DeepSeek-V2-Lite
+                          27, DeepSeek-V2 60, DeepSeek-V3 61.'
                         x-kubernetes-validations:
                         - message: training.model.numHiddenLayers must be from 1 to 512; omit it to use the preset's value
                           rule: self >= 1 && self <= 512
                       firstKDenseReplace:
                         type: integer
-                        description: 'The first layers that have a dense feed-forward block instead of experts. Presets: Tiny
+                        description: 'The number of initial layers that use a dense MLP instead of experts. Presets: Tiny
                           1, DeepSeek-V2-Lite 1, DeepSeek-V2 1, DeepSeek-V3 3.'
                         x-kubernetes-validations:
                         - message: training.model.firstKDenseReplace must be from 0 to 512; omit it to use the preset's value
                           rule: self >= 0 && self <= 512
                       numAttentionHeads:
                         type: integer
-                        description: 'Heads of each attention block. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2 128,
-                          DeepSeek-V3 128.'
+                        description: 'The number of attention heads per layer. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2
+                          128, DeepSeek-V3 128.'
                         x-kubernetes-validations:
                         - message: training.model.numAttentionHeads must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       qLoraRank:
                         type: integer
-                        description: 'Low rank of the query projection; 0: a full projection. Presets: Tiny 32, DeepSeek-V2-Lite
-                          0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
+                        description: 'The rank of the low-rank query projection. 0 selects a full projection. Presets: Tiny
+                          32, DeepSeek-V2-Lite 0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
                         x-kubernetes-validations:
                         - message: training.model.qLoraRank must be from 0 to 65536; 0 selects a full projection
                           rule: self >= 0 && self <= 65536
                       kvLoraRank:
                         type: integer
-                        description: 'Low rank that keys and values are compressed to. Presets: Tiny 16, DeepSeek-V2-Lite
+                        description: 'The rank of the low-rank key and value projection. Presets: Tiny 16, DeepSeek-V2-Lite
                           512, DeepSeek-V2 512, DeepSeek-V3 512.'
                         x-kubernetes-validations:
                         - message: training.model.kvLoraRank must be from 1 to 65536; omit it to use the preset's value
                           rule: self >= 1 && self <= 65536
                       qkRopeHeadDim:
                         type: integer
-                        description: 'Part of a head that carries the rotary position. Presets: Tiny 8, DeepSeek-V2-Lite 64,
-                          DeepSeek-V2 64, DeepSeek-V3 64.'
+                        description: 'The number of dimensions per query and key head that use rotary position embeddings.
+                          Presets: Tiny 8, DeepSeek-V2-Lite 64, DeepSeek-V2 64, DeepSeek-V3 64.'
                         x-kubernetes-validations:
                         - message: training.model.qkRopeHeadDim must be from 2 to 1024; omit it to use the preset's value
                           rule: self >= 2 && self <= 1024
                       qkNopeHeadDim:
                         type: integer
-                        description: 'Part of a head without position. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
-                          128, DeepSeek-V3 128.'
+                        description: 'The number of dimensions per query and key head that have no position embedding. Presets:
+                          Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3 128.'
                         x-kubernetes-validations:
                         - message: training.model.qkNopeHeadDim must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       vHeadDim:
                         type: integer
-                        description: 'Width of a head''s value. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3
-                          128.'
+                        description: 'The dimension of each value head. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
+                          128, DeepSeek-V3 128.'
                         x-kubernetes-validations:
                         - message: training.model.vHeadDim must be from 1 to 1024; omit it to use the preset's value
                           rule: self >= 1 && self <= 1024
                       intermediateSize:
                         type: integer
-                        description: 'Inner width of a dense feed-forward block. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
+                        description: 'The intermediate dimension of a dense MLP. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
                           DeepSeek-V2 12288, DeepSeek-V3 18432.'
                         x-kubernetes-validations:
-                        - message: training.model.intermediateSize must be from 1 to 1048576; omit it to use the preset's value
+                        - message: training.model.intermediateSize must be from 1 to 1048576; omit it to use the preset's
+                            value
                           rule: self >= 1 && self <= 1048576
                       moeIntermediateSize:
                         type: integer
-                        description: 'Inner width of one expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408, DeepSeek-V2 1536,
-                          DeepSeek-V3 2048.'
+                        description: 'The intermediate dimension of each expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408,
+                          DeepSeek-V2 1536, DeepSeek-V3 2048.'
                         x-kubernetes-validations:
-                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; omit it to use the preset's value
+                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; omit it to use the preset's
+                            value
                           rule: self >= 1 && self <= 1048576
                       nRoutedExperts:
                         type: integer
-                        description: 'Experts of a mixture layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
+                        description: 'The number of experts per MoE layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
                           64, DeepSeek-V2 160, DeepSeek-V3 256.'
                         x-kubernetes-validations:
                         - message: training.model.nRoutedExperts must be from 2 to 4096; omit it to use the preset's value
                           rule: self >= 2 && self <= 4096
                       nSharedExperts:
                         type: integer
-                        description: 'Experts of a mixture layer that every token uses. Presets: Tiny 1, DeepSeek-V2-Lite
+                        description: 'The number of experts per MoE layer that process every token. Presets: Tiny 1, DeepSeek-V2-Lite
                           2, DeepSeek-V2 2, DeepSeek-V3 1.'
                         x-kubernetes-validations:
                         - message: training.model.nSharedExperts must be from 1 to 64; omit it to use the preset's value
                           rule: self >= 1 && self <= 64
                       numExpertsPerTok:
                         type: integer
-                        description: 'Routed experts that a token uses. Presets: Tiny 2, DeepSeek-V2-Lite 6, DeepSeek-V2 6,
-                          DeepSeek-V3 8.'
+                        description: 'The number of routed experts that are selected for each token. Presets: Tiny 2, DeepSeek-V2-Lite
+                          6, DeepSeek-V2 6, DeepSeek-V3 8.'
                         x-kubernetes-validations:
                         - message: training.model.numExpertsPerTok must be from 1 to 64; omit it to use the preset's value
                           rule: self >= 1 && self <= 64
                       nGroup:
                         type: integer
-                        description: 'Groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite 1,
-                          DeepSeek-V2 8, DeepSeek-V3 8.'
+                        description: 'The number of groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite
+                          1, DeepSeek-V2 8, DeepSeek-V3 8.'
                         x-kubernetes-validations:
                         - message: training.model.nGroup must be from 1 to 256; omit it to use the preset's value
                           rule: self >= 1 && self <= 256
                       topkGroup:
                         type: integer
-                        description: 'Groups of experts that a token may use. Presets: Tiny 1, DeepSeek-V2-Lite 1, DeepSeek-V2
-                          3, DeepSeek-V3 4.'
+                        description: 'The number of expert groups that each token can be routed to. Presets: Tiny 1, DeepSeek-V2-Lite
+                          1, DeepSeek-V2 3, DeepSeek-V3 4.'
                         x-kubernetes-validations:
                         - message: training.model.topkGroup must be from 1 to 256; omit it to use the preset's value
                           rule: self >= 1 && self <= 256
                       scoringFunc:
                         type: string
-                        description: '`sigmoid`, as in DeepSeek-V3: a bias, moved by biasUpdateRate, keeps the experts evenly
-                          used. `softmax`, as in DeepSeek-V2: only training.auxLossCoefficient keeps them so. Presets: Tiny
-                          sigmoid, DeepSeek-V2-Lite softmax, DeepSeek-V2 softmax, DeepSeek-V3 sigmoid.'
+                        description: 'The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert
+                          bias balances the load; see biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient
+                          balances it. Presets: Tiny sigmoid, DeepSeek-V2-Lite softmax, DeepSeek-V2 softmax, DeepSeek-V3 sigmoid.'
                         enum:
                         - sigmoid
                         - softmax
                       routedScalingFactor:
                         type: number
-                        description: 'Factor on what the routed experts add. Presets: Tiny 2.5, DeepSeek-V2-Lite 1.0, DeepSeek-V2
-                          16.0, DeepSeek-V3 2.5.'
+                        description: 'The factor by which the output of the routed experts is scaled. Presets: Tiny 2.5, DeepSeek-V2-Lite
+                          1.0, DeepSeek-V2 16.0, DeepSeek-V3 2.5.'
                         x-kubernetes-validations:
-                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; omit it to use the preset's value
+                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; omit it to use the preset's
+                            value
                           rule: self >= 0.01 && self <= 1000
                       biasUpdateRate:
                         type: number
-                        description: 'Step of the router bias towards balanced experts after each optimizer step (aux-loss-free
-                          balancing), where the router has one: with `sigmoid` scoring_func, and with a config of model_type
-                          deepseek_v3.'
+                        description: The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free
+                          load balancing). It applies to `sigmoid` scoring and to a config with model_type deepseek_v3.
                         default: 0.001
                         x-kubernetes-validations:
                         - message: training.model.biasUpdateRate must be from 0 to 1; 0 turns it off
                           rule: self >= 0 && self <= 1
                       config:
                         type: object
-                        description: A causal language model of transformers, in the names of its config.json; the few in
-                          which documents of one sample would see each other, or whose initial values the trainer does not
-                          know, are refused. Fields that are not listed here are passed on as they are; what is left out has
-                          transformers' default.
+                        description: The config.json of a Hugging Face causal language model. Fields that are not listed here
+                          are passed through, and unset fields use the transformers defaults. A model is rejected if the trainer
+                          cannot isolate packed documents in it or cannot initialize its weights.
                         required:
                         - model_type
                         - vocab_size
@@ -444,31 +444,32 @@ spec:
                         properties:
                           model_type:
                             type: string
-                            description: 'As in config.json: llama, qwen3, deepseek_v3 ...'
+                            description: The Hugging Face model type, such as llama, qwen3 or deepseek_v3.
                             minLength: 1
                             maxLength: 64
                           vocab_size:
                             type: integer
-                            description: Rows of the embedding.
+                            description: The vocabulary size of the model.
                             x-kubernetes-validations:
-                            - message: training.model.config.vocab_size must be from 1 to 4194304; use the tokenizer's vocabulary size
+                            - message: training.model.config.vocab_size must be from 1 to 4194304; use the tokenizer's vocabulary
+                                size
                               rule: self >= 1 && self <= 4194304
                           hidden_size:
                             type: integer
-                            description: Width of the residual stream.
+                            description: The dimension of the hidden states.
                             x-kubernetes-validations:
-                            - message: training.model.config.hidden_size must be from 1 to 1048576; as in config.json
+                            - message: training.model.config.hidden_size must be from 1 to 1048576; copy it from config.json
                               rule: self >= 1 && self <= 1048576
                           num_hidden_layers:
                             type: integer
-                            description: Decoder layers.
+                            description: The number of decoder layers.
                             x-kubernetes-validations:
-                            - message: training.model.config.num_hidden_layers must be from 1 to 512; count the layers
+                            - message: training.model.config.num_hidden_layers must be from 1 to 512; copy it from config.json
                               rule: self >= 1 && self <= 512
                       parameters:
                         type: integer
-                        description: 'With config: how many the model has, or a little more. The memory for checkpoints is
-                          sized by it.'
+                        description: The number of model parameters, or a slight overestimate. Required with `config`, to
+                          size the memory for snapshots.
                         x-kubernetes-validations:
                         - message: training.model.parameters must be from 1 to 10000000000000; the trainer's first log line
                             has the exact number
@@ -482,14 +483,14 @@ spec:
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: training.model.pretrained must be a folder in the pod, as /data/x, or in S3, as s3://bucket/x;
-                            download it first from elsewhere
+                        - message: training.model.pretrained must be a directory in the pod, such as /data/x, or an S3 URI,
+                            such as s3://bucket/x; copy the files to one of these first
                           rule: self.startsWith('/') || self.startsWith('s3://')
                   data:
                     type: object
-                    description: 'Token shards made by `ciuic-tokenize TEXT... FOLDER`, a command of the trainer image. Each
-                      document is seen alone: positions start anew behind its end token, and attention does not look beyond
-                      it.'
+                    description: 'The training data, as token shards created by the `ciuic-tokenize` command in the trainer
+                      image. Packed documents are isolated: position IDs restart after each end-of-document token, and attention
+                      does not cross it.'
                     default:
                       path: /opt/ciuic/data/kjv
                     x-kubernetes-validations:
@@ -500,56 +501,57 @@ spec:
                     properties:
                       path:
                         type: string
-                        description: 'Folder in the pod that holds manifest.json, tokenizer.json and the shards (the default
-                          is sample text for Tiny only), or the same in S3: `s3://bucket/folder`, with endpoint, region and
-                          keys of `checkpoint`. Its shards come to `cache` shortly before they are read.'
+                        description: A directory in the pod, or `s3://bucket/prefix`, that contains manifest.json, tokenizer.json
+                          and the shards. S3 data uses the endpoint, region and credentials of `checkpoint`, and is prefetched
+                          to `cache`. The default is sample text for the Tiny model only.
                         default: /opt/ciuic/data/kjv
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
-                        - message: training.data.path must be a folder in the pod, as /data/x, or in S3, as s3://bucket/x;
-                            download it first from elsewhere
+                        - message: training.data.path must be a directory in the pod, such as /data/x, or an S3 URI, such
+                            as s3://bucket/x; copy the files to one of these first
                           rule: self.startsWith('/') || self.startsWith('s3://')
                       sources:
                         type: array
-                        description: 'Instead of `path`: several, mixed by weight. Weights may change while the job is suspended;
-                          each source then goes on where it was.'
+                        description: Several datasets that are mixed by weight, as an alternative to `path`. You can change
+                          the weights while the job is suspended; each dataset then resumes from its previous position.
                         minItems: 1
                         maxItems: 32
                         items:
                           type: object
-                          description: One of several sets of token shards, all made with the same tokenizer.
+                          description: One dataset in a weighted mixture. All datasets must use the same tokenizer.
                           required:
                           - path
                           properties:
                             path:
                               type: string
-                              description: As `training.data.path`.
+                              description: The directory or S3 URI of the dataset, in the same format as `training.data.path`.
                               minLength: 1
                               maxLength: 1024
                               x-kubernetes-validations:
-                              - message: training.data.sources[].path must be a folder in the pod, as /data/x, or in S3, as
-                                  s3://bucket/x; download it first from elsewhere
+                              - message: training.data.sources[].path must be a directory in the pod, such as /data/x, or
+                                  an S3 URI, such as s3://bucket/x; copy the files to one of these first
                                 rule: self.startsWith('/') || self.startsWith('s3://')
                             weight:
                               type: integer
-                              description: Samples are taken from the sources in the proportion of their weights.
+                              description: The relative sampling weight of this dataset in the mixture.
                               default: 1
                               x-kubernetes-validations:
                               - message: training.data.sources[].weight must be from 0 to 1000; 0 disables a source
                                 rule: self >= 0 && self <= 1000
                   sequenceLength:
-                    description: 'Tokens per sample. `auto`: the first attempt takes the largest power of two that memory,
-                      data and model allow, and the run keeps it. Presets allow the 4096 that DeepSeek''s models were trained
-                      with, a config its max_position_embeddings.'
+                    description: The number of tokens per sample. `auto` selects the largest power of two that the memory,
+                      data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
+                      4096 with a preset, or max_position_embeddings with a config.
                     default: 64
                     x-kubernetes-validations:
                     - message: training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common
                       rule: 'type(self) == int ? self >= 8 && self <= 1048576 : self == ''auto'''
                     x-kubernetes-int-or-string: true
                   microBatchSize:
-                    description: 'Samples per rank and micro-step. `auto`: trains as 1 does, but computes as many of the gradientAccumulation
-                      micro-steps at once as memory allows.'
+                    description: The number of samples per rank in one micro-step (forward and backward pass). With `auto`,
+                      each rank processes gradientAccumulation samples per optimizer step, in the largest micro-batches that
+                      fit in memory.
                     default: 4
                     x-kubernetes-validations:
                     - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
@@ -557,31 +559,32 @@ spec:
                     x-kubernetes-int-or-string: true
                   rankWeights:
                     type: array
-                    description: 'For devices that are not alike: how fast each rank is beside the others. The samples of
-                      a micro-step are divided in this proportion, so a fast rank gets more than microBatchSize and needs
-                      the memory for it. Order of samples and mean loss stay the same.'
+                    description: The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step
+                      are split in this proportion, so a fast rank gets more than microBatchSize samples and needs more memory.
+                      The sample order and the mean loss do not change.
                     minItems: 1
                     maxItems: 4096
                     items:
                       type: integer
                       x-kubernetes-validations:
-                      - message: training.rankWeights[] must be from 1 to 1000; a rank with twice the weight gets twice the samples
+                      - message: training.rankWeights[] must be from 1 to 1000; a rank with twice the weight gets twice the
+                          samples
                         rule: self >= 1 && self <= 1000
                   autoRankWeights:
                     type: boolean
-                    description: Each attempt begins by measuring those weights. The losses then differ in their last digits
-                      from attempt to attempt.
+                    description: If true, rankWeights are measured each time the ranks start. The last digits of the loss
+                      can then differ between attempts.
                     default: false
                   gradientAccumulation:
                     type: integer
-                    description: 'Micro-steps per optimizer step. Absent: 1, and 8 with accumulation.mode ByStep, which multiplies
-                      them.'
+                    description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 if accumulation.mode
+                      is ByStep.
                     x-kubernetes-validations:
                     - message: training.gradientAccumulation must be from 1 to 65536; 1 disables gradient accumulation
                       rule: self >= 1 && self <= 65536
                   accumulation:
                     type: object
-                    description: How gradientAccumulation changes as the training goes on.
+                    description: Controls how the number of gradient accumulation steps changes during training.
                     default:
                       mode: Fixed
                       stages:
@@ -601,10 +604,10 @@ spec:
                     properties:
                       mode:
                         type: string
-                        description: '`Fixed`: gradientAccumulation at every step. `ByStep`: it is the base that the stages
-                          multiply. `Dynamic`: it doubles, up to fourfold, when the GPUs computed less than 60 percent of
-                          the time in three steps on end and 20 percent of their memory is free; it halves when less than
-                          5 percent is free, but never drops below gradientAccumulation.'
+                        description: '`Fixed` always uses gradientAccumulation micro-steps. `ByStep` multiplies that number
+                          according to `stages`. `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below
+                          60% for 3 consecutive steps and 20% of GPU memory is free. It halves the number when less than 5%
+                          is free, but never below gradientAccumulation.'
                         default: Fixed
                         enum:
                         - Fixed
@@ -612,7 +615,7 @@ spec:
                         - Dynamic
                       stages:
                         type: array
-                        description: For ByStep.
+                        description: The gradient accumulation schedule for the ByStep mode.
                         default:
                         - fromStep: 1000
                           factor: 1.5
@@ -621,27 +624,29 @@ spec:
                         maxItems: 16
                         items:
                           type: object
-                          description: From some step on, another number of micro-steps.
+                          description: One stage of a gradient accumulation schedule.
                           required:
                           - fromStep
                           - factor
                           properties:
                             fromStep:
                               type: integer
-                              description: Completed optimizer steps from which on the stage holds.
+                              description: The number of completed optimizer steps after which this stage applies.
                               x-kubernetes-validations:
-                              - message: training.accumulation.stages[].fromStep must be from 1 to 1000000000; before it gradientAccumulation
-                                  holds
+                              - message: training.accumulation.stages[].fromStep must be from 1 to 1000000000; earlier steps
+                                  use gradientAccumulation
                                 rule: self >= 1 && self <= 1000000000
                             factor:
                               type: number
-                              description: Micro-steps are gradientAccumulation times this, rounded down, and at least 1.
+                              description: The multiplier for gradientAccumulation in this stage. The result is rounded down
+                                and is at least 1.
                               x-kubernetes-validations:
-                              - message: training.accumulation.stages[].factor must be from 0.001 to 1000; 2 doubles it
+                              - message: training.accumulation.stages[].factor must be from 0.001 to 1000; 2 doubles gradientAccumulation
                                 rule: self >= 0.001 && self <= 1000
                       prometheus:
                         type: object
-                        description: For Dynamic.
+                        description: The Prometheus queries that measure GPU load for the Dynamic mode. Each must return a
+                          single number.
                         required:
                         - url
                         - utilization
@@ -649,26 +654,26 @@ spec:
                         properties:
                           url:
                             type: string
-                            description: Of a Prometheus server that the pods reach.
+                            description: The URL of a Prometheus server that the training pods can reach.
                             maxLength: 1024
                             x-kubernetes-validations:
-                            - message: training.accumulation.prometheus.url must begin with http:// or https://; write for
-                                example http://prometheus.monitoring:9090
+                            - message: training.accumulation.prometheus.url must begin with http:// or https://; for example,
+                                use http://prometheus.monitoring:9090
                               rule: self.startsWith('http://') || self.startsWith('https://')
                           utilization:
                             type: string
-                            description: Percent of the time that the job's GPUs compute, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`.
+                            description: A query for the job's GPU utilization in percent, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`.
                             minLength: 1
                             maxLength: 1024
                           freeMemory:
                             type: string
-                            description: Percent of the GPU memory that is free where it is least.
+                            description: A query for the lowest percentage of free memory among the job's GPUs.
                             minLength: 1
                             maxLength: 1024
                       rateScaling:
                         type: string
-                        description: 'What is done to the learning rate when a step has f times as many micro-steps as gradientAccumulation
-                          says: `Linear` multiplies it by f, `SquareRoot` by its root, which suits AdamW.'
+                        description: Scales the learning rate when a step has f times as many micro-steps as gradientAccumulation.
+                          `Linear` multiplies it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW.
                         default: None
                         enum:
                         - None
@@ -676,10 +681,10 @@ spec:
                         - Linear
                   precision:
                     type: string
-                    description: 'Of the forward and backward pass; auto: bf16 on an accelerator, fp32 on a CPU, where that
-                      is twice as fast. fp16 comes with a loss scale that finds its own way. fp8 is bf16 with FP8 in the large
-                      linear layers, on NVIDIA''s Ada, Hopper and later; without them it is bf16, and the condition PrecisionUnavailable
-                      says so. Master weights and optimizer state are always fp32.'
+                    description: The precision of the forward and backward passes. `auto` selects bf16 on accelerators and
+                      fp32 on CPUs. `fp16` uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere,
+                      on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and set the PrecisionUnavailable condition.
+                      Master weights and optimizer state are always fp32.
                     default: auto
                     enum:
                     - auto
@@ -689,15 +694,15 @@ spec:
                     - fp8
                   linearPrecision:
                     type: object
-                    description: Linear layers by name, as `model.layers.3.self_attn.o_proj`, `*.shared_experts.*` or `lm_head`;
-                      `*` stands for anything, and the name of a module for all linear layers in it. A pattern that none has
-                      ends the job with the names that there are. Norms and the routers of DeepSeek's models compute in fp32
-                      anyway.
+                    description: Overrides the precision of linear layers by name, such as `model.layers.3.self_attn.o_proj`,
+                      `*.shared_experts.*` or `lm_head`. `*` is a wildcard, and a module name selects all linear layers in
+                      it. If a pattern matches nothing, the job fails and lists the available names. Normalization layers
+                      and DeepSeek routers always compute in fp32.
                     default: {}
                     properties:
                       fp32:
                         type: array
-                        description: Layers that compute in fp32, from their 16-bit weights.
+                        description: The linear layers that compute in fp32, from their 16-bit weights.
                         default: []
                         maxItems: 32
                         items:
@@ -706,7 +711,8 @@ spec:
                           maxLength: 200
                       bf16:
                         type: array
-                        description: Layers that precision fp8 leaves in bf16, beside the small ones, which it leaves anyway.
+                        description: The linear layers that stay in bf16 when the precision is fp8. Small layers always stay
+                          in bf16.
                         default: []
                         maxItems: 32
                         items:
@@ -715,39 +721,39 @@ spec:
                           maxLength: 200
                   learningRate:
                     type: object
-                    description: Linear warm-up to the peak, then a schedule that ends with the last step, and never less
-                      than `peak * minRatio` after the warm-up.
+                    description: The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the
+                      last step. After warmup, the scheduled rate is at least `peak * minRatio`.
                     default: {}
                     properties:
                       peak:
                         type: number
-                        description: Learning rate at the end of the warm-up.
+                        description: The learning rate at the end of warmup.
                         default: 0.006
                         x-kubernetes-validations:
                         - message: training.learningRate.peak must be from 0 to 10; 6e-3 suits the tiny model
                           rule: self >= 0 && self <= 10
                       warmupSteps:
                         type: integer
-                        description: Optimizer steps of the warm-up.
+                        description: The number of optimizer steps for learning rate warmup.
                         default: 10
                         x-kubernetes-validations:
                         - message: training.learningRate.warmupSteps must be from 0 to 1000000000; 1000 is common
                           rule: self >= 0 && self <= 1000000000
                       warmup:
                         type: string
-                        description: '`Uniform`: warmupSteps for all. `LayerWise`: warmupSteps * i / layers for layer i of
-                          the model, counted from 1 at the embedding, so that early layers are at the peak first; the schedule
-                          of a layer begins where its own warm-up ends.'
+                        description: '`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted
+                          from 1) for warmupSteps * i / layers steps, so early layers reach the peak first. Each layer''s
+                          schedule starts when its own warmup ends.'
                         default: Uniform
                         enum:
                         - Uniform
                         - LayerWise
                       schedule:
                         type: string
-                        description: 'With p from 0 at the end of the warm-up to 1 at the last step, and as parts of peak:
-                          `Cosine` (1 + cos(pi p)) / 2; `QuarterCosine` cos(pi p / 2), which stays high for longer; `RisingCosine`
-                          cos(pi (1 - p) / 2), the formula as it is often printed, which rises from minRatio after the warm-up
-                          steps to the peak at the last step, and has no warm-up.'
+                        description: 'The learning rate after warmup as a fraction of peak, where p goes from 0 at the end
+                          of warmup to 1 at the last step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p /
+                          2), which stays high for longer. `RisingCosine` is cos(pi (1 - p) / 2), the annealing formula as
+                          it is often printed: it stays at minRatio during warmup, then rises to the peak at the last step.'
                         default: Cosine
                         enum:
                         - Cosine
@@ -755,29 +761,29 @@ spec:
                         - RisingCosine
                       minRatio:
                         type: number
-                        description: Lowest rate of the schedule, as a part of peak.
+                        description: The minimum scheduled learning rate, as a fraction of peak.
                         default: 0.1
                         x-kubernetes-validations:
                         - message: training.learningRate.minRatio must be from 0 to 1; 0.1 is common
                           rule: self >= 0 && self <= 1
                       reduceOnPlateau:
                         type: object
-                        description: 'Anneals faster where the loss has stopped falling: every window of two in a row whose
-                          mean loss improved by less than minImprovement multiplies all later rates by factor. Steps that
-                          were skipped are not looked at.'
+                        description: Reduces the learning rate when the loss plateaus. After every two consecutive windows
+                          in which the mean loss improves by less than minImprovement, the rate is multiplied by factor. Skipped
+                          steps are ignored.
                         properties:
                           windowSteps:
                             type: integer
-                            description: Optimizer steps whose mean loss is compared with that of the steps before.
+                            description: The number of optimizer steps over which the loss is averaged for plateau detection.
                             default: 100
                             x-kubernetes-validations:
                             - message: training.learningRate.reduceOnPlateau.windowSteps must be from 2 to 1000000000; 100
-                                averages the noise away
+                                smooths out noise in the loss
                               rule: self >= 2 && self <= 1000000000
                           minImprovement:
                             type: number
-                            description: Part of the mean loss by which it must fall from one window to the next to count
-                              as falling.
+                            description: The minimum relative decrease of the mean loss between two windows that counts as
+                              an improvement.
                             default: 0.002
                             x-kubernetes-validations:
                             - message: training.learningRate.reduceOnPlateau.minImprovement must be from 0 to 1; 0.002 is
@@ -785,133 +791,133 @@ spec:
                               rule: self >= 0 && self <= 1
                           factor:
                             type: number
-                            description: What the rate is multiplied by each time.
+                            description: The factor by which the learning rate is multiplied at each reduction.
                             default: 0.9
                             x-kubernetes-validations:
-                            - message: training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1; 0.9 takes a tenth
-                                away
+                            - message: training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1; 0.9 lowers the
+                                learning rate by 10%
                               rule: self >= 0.01 && self <= 1
                           floor:
                             type: number
-                            description: The product of all factors never falls below it.
+                            description: The lower bound for the product of all learning rate reductions.
                             default: 0.1
                             x-kubernetes-validations:
                             - message: training.learningRate.reduceOnPlateau.floor must be from 0 to 1; 0.1 is common
                               rule: self >= 0 && self <= 1
                   weightDecay:
                     type: number
-                    description: Of AdamW.
+                    description: The weight decay of the AdamW optimizer.
                     default: 0.1
                     x-kubernetes-validations:
                     - message: training.weightDecay must be from 0 to 1; 0.1 is common
                       rule: self >= 0 && self <= 1
                   gradientClipping:
                     type: number
-                    description: Highest norm of the gradient over all parameters.
+                    description: The maximum global gradient norm. 0 disables clipping.
                     default: 1.0
                     x-kubernetes-validations:
                     - message: training.gradientClipping must be from 0 to 1000000.0; 0 turns clipping off
                       rule: self >= 0 && self <= 1000000.0
                   auxLossCoefficient:
                     type: number
-                    description: 'Of the auxiliary loss that keeps the experts evenly used within each sample; the loss in
-                      logs and curves is without it. Absent: what the preset was trained with, Tiny 0.0, DeepSeek-V2-Lite
-                      0.001, DeepSeek-V2 0.003, DeepSeek-V3 0.0001. 0 turns it off.'
+                    description: 'The coefficient of the sequence-level auxiliary loss that balances the load of the experts.
+                      The reported loss does not include it. Defaults to the value that the preset was trained with: Tiny
+                      0.0, DeepSeek-V2-Lite 0.001, DeepSeek-V2 0.003, DeepSeek-V3 0.0001. 0 turns it off.'
                     x-kubernetes-validations:
                     - message: training.auxLossCoefficient must be from 0 to 1; 0 turns it off
                       rule: self >= 0 && self <= 1
                   expertParallel:
                     type: integer
-                    description: 'Ranks that hold the experts of a layer together, each its share: tokens travel to their
-                      experts. 1: every rank gathers all experts of a layer, which is faster for small models. Checkpoints
-                      fit any value.'
+                    description: 'The expert-parallel size: the experts of each layer are split across this many ranks, and
+                      tokens are sent to their experts. With 1, every rank gathers all experts of a layer, which is faster
+                      for small models. Checkpoints are compatible with any value.'
                     default: 1
                     x-kubernetes-validations:
-                    - message: training.expertParallel must be from 1 to 4096; 8 is common; it must divide the world size and the number of experts
+                    - message: training.expertParallel must be from 1 to 4096; 8 is common; it must divide the world size
+                        and the number of experts
                       rule: self >= 1 && self <= 4096
                   guards:
                     type: object
-                    description: Steps that would harm the model are skipped by all ranks, and said. A loss or gradient that
-                      is not finite always is.
+                    description: Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite
+                      loss or gradient are always skipped.
                     default: {}
                     properties:
                       spikeSigma:
                         type: number
-                        description: 'A step is a spike, and skipped, when its loss or the logarithm of its gradient''s norm
-                          is so many standard deviations above the mean of the steps before; 0: never. A norm below 4.5 times
-                          the usual is no spike at 6.'
+                        description: A step is skipped if its loss or log gradient norm is this many standard deviations above
+                          the recent mean. 0 disables spike detection. At the default of 6, a norm below 4.5 times the typical
+                          norm is never a spike.
                         default: 6.0
                         x-kubernetes-validations:
                         - message: training.guards.spikeSigma must be from 0 to 1000; 0 turns spike detection off
                           rule: self >= 0 && self <= 1000
                       spikeWindowSteps:
                         type: integer
-                        description: Steps whose losses and norms are remembered. Nothing is a spike before half of them were
-                          seen.
+                        description: The number of recent steps used as the baseline for spike detection. Detection starts
+                          when the window is half full.
                         default: 128
                         x-kubernetes-validations:
-                        - message: training.guards.spikeWindowSteps must be from 8 to 512; 128 is long enough to know what
-                            is usual
+                        - message: training.guards.spikeWindowSteps must be from 8 to 512; 128 gives a stable baseline
                           rule: self >= 8 && self <= 512
                   seed:
                     type: integer
-                    description: Of initialisation and data order.
+                    description: The random seed for weight initialization and data order.
                     default: 42
                     x-kubernetes-validations:
                     - message: training.seed must be from 0 to 2147483647; 42 is the default
                       rule: self >= 0 && self <= 2147483647
                   deterministic:
                     type: boolean
-                    description: 'The same bits at every run with the same ranks and devices, also on accelerators, where
-                      it costs some speed: fixed algorithms in cuBLAS, cuDNN and NCCL, and no atomic additions. On a CPU it
-                      is always so.'
+                    description: If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic
+                      cuBLAS, cuDNN and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always
+                      deterministic.
                     default: false
                   eval:
                     type: object
-                    description: Loss on the held-out part of the data.
+                    description: Configures periodic evaluation of the loss on held-out data.
                     default: {}
                     properties:
                       everySteps:
                         type: integer
-                        description: Optimizer steps from one evaluation to the next.
+                        description: The number of optimizer steps between evaluations. 0 disables evaluation.
                         default: 20
                         x-kubernetes-validations:
                         - message: training.eval.everySteps must be from 0 to 1000000000; 0 turns evaluation off
                           rule: self >= 0 && self <= 1000000000
                       batches:
                         type: integer
-                        description: Batches per evaluation, each of microBatchSize samples on every rank, or with `auto`
-                          of gradientAccumulation samples.
+                        description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
+                          gradientAccumulation samples if microBatchSize is `auto`.
                         default: 4
                         x-kubernetes-validations:
                         - message: training.eval.batches must be from 1 to 1000000; 4 is the default
                           rule: self >= 1 && self <= 1000000
                   profile:
                     type: object
-                    description: 'Steps that torch.profiler records on rank 0: a short table in its log says where time and
-                      memory went, and a trace for chrome://tracing is uploaded beside the checkpoints, below `evidence/profiles/`.
-                      Recorded steps are slower.'
+                    description: Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use
+                      is logged, and a Chrome trace is uploaded to `evidence/profiles/` under the run's S3 prefix. Profiled
+                      steps are slower.
                     required:
                     - fromStep
                     properties:
                       fromStep:
                         type: integer
-                        description: The first of them.
+                        description: The first optimizer step to profile.
                         x-kubernetes-validations:
                         - message: training.profile.fromStep must be from 1 to 1000000000; 10 skips the slow first steps
                           rule: self >= 1 && self <= 1000000000
                       steps:
                         type: integer
-                        description: How many.
+                        description: The number of optimizer steps to profile.
                         default: 2
                         x-kubernetes-validations:
                         - message: training.profile.steps must be from 1 to 100; 2 is usually enough
                           rule: self >= 1 && self <= 100
                   trackers:
                     type: array
-                    description: 'Files beside the lines on stdout, which the agents bring to S3: `logs/attempt-<n>/` of the
-                      run. JsonLines: every step as each rank saw it. The others: rank 0''s curves for these tools, without
-                      a server; WandB and MLflow need an image with the Python package wandb or mlflow.'
+                    description: The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's
+                      S3 prefix. `JsonLines` records every step of every rank. The others record the metrics of rank 0 offline.
+                      `WandB` and `MLflow` require the wandb or mlflow Python package in the image.
                     default: []
                     maxItems: 4
                     items:
@@ -923,49 +929,53 @@ spec:
                       - MLflow
                   deepspeed:
                     type: object
-                    description: A DeepSpeed configuration. Its keys win over the fields of training that say the same.
+                    description: An inline DeepSpeed configuration. Its keys override the equivalent fields of `training`.
                     x-kubernetes-validations:
-                    - message: 'training.deepspeed.train_batch_size is not supported: it follows from micro-batch, accumulation
-                        and ranks; remove it'
+                    - message: 'training.deepspeed.train_batch_size is not supported: it is derived from the micro-batch size,
+                        gradient accumulation and world size; remove it'
                       rule: '!has(self.train_batch_size)'
-                    - message: 'training.deepspeed.optimizer is not supported: it is AdamW; remove it and set training.learningRate.peak
-                        and training.weightDecay'
+                    - message: 'training.deepspeed.optimizer is not supported: the trainer always uses AdamW; remove it and
+                        set training.learningRate.peak and training.weightDecay'
                       rule: '!has(self.optimizer)'
                     - message: 'training.deepspeed.scheduler is not supported: remove it and set training.learningRate'
                       rule: '!has(self.scheduler)'
-                    - message: 'training.deepspeed.activation_checkpointing is not supported: every layer is recomputed in the backward
-                        pass anyway; remove it'
+                    - message: 'training.deepspeed.activation_checkpointing is not supported: activation checkpointing is
+                        always enabled for every layer; remove it'
                       rule: '!has(self.activation_checkpointing)'
-                    - message: 'training.deepspeed.communication_data_type is not supported: gradients are reduced in fp32; remove
-                        it'
+                    - message: 'training.deepspeed.communication_data_type is not supported: gradients are reduced in fp32;
+                        remove it'
                       rule: '!has(self.communication_data_type)'
-                    - message: 'training.deepspeed.data_types is not supported: gradients are accumulated in fp32; remove it'
+                    - message: 'training.deepspeed.data_types is not supported: gradients are accumulated in fp32; remove
+                        it'
                       rule: '!has(self.data_types)'
-                    - message: 'training.deepspeed.checkpoint is not supported: checkpoints are those of spec.checkpoint; remove
-                        it'
+                    - message: 'training.deepspeed.checkpoint is not supported: checkpoints are configured in spec.checkpoint;
+                        remove it'
                       rule: '!has(self.checkpoint)'
-                    - message: 'training.deepspeed.elasticity is not supported: a job has the ranks that spec.nodes says; remove
-                        it'
+                    - message: 'training.deepspeed.elasticity is not supported: the world size is fixed by spec.nodes and
+                        spec.ranksPerNode; remove it'
                       rule: '!has(self.elasticity)'
                     - message: 'training.deepspeed.amp is not supported: remove it and enable bf16 or fp16'
                       rule: '!has(self.amp)'
                     - message: training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the
                         two
                       rule: '!has(self.fp16) || !self.fp16.enabled || !has(self.bf16) || !self.bf16.enabled'
-                    - message: 'training.deepspeed.fp8.enabled needs bf16.enabled: what is not FP8 is bf16; enable it'
+                    - message: training.deepspeed.fp8.enabled needs bf16.enabled for the layers that do not use FP8; enable
+                        bf16
                       rule: '!has(self.fp8) || !self.fp8.enabled || (has(self.bf16) && self.bf16.enabled)'
                     properties:
                       train_micro_batch_size_per_gpu:
                         type: integer
                         description: Replaces training.microBatchSize.
                         x-kubernetes-validations:
-                        - message: training.deepspeed.train_micro_batch_size_per_gpu must be from 1 to 65536; 4 is a start
+                        - message: training.deepspeed.train_micro_batch_size_per_gpu must be from 1 to 65536; 4 is a good
+                            starting point
                           rule: self >= 1 && self <= 65536
                       gradient_accumulation_steps:
                         type: integer
                         description: Replaces training.gradientAccumulation.
                         x-kubernetes-validations:
-                        - message: training.deepspeed.gradient_accumulation_steps must be from 1 to 65536; 1 is a start
+                        - message: training.deepspeed.gradient_accumulation_steps must be from 1 to 65536; 1 is a good starting
+                            point
                           rule: self >= 1 && self <= 65536
                       gradient_clipping:
                         type: number
@@ -975,116 +985,114 @@ spec:
                           rule: self >= 0 && self <= 1000000.0
                       fp16:
                         type: object
-                        description: 'Mapped to training.precision: fp16, with a loss scale that finds its own way. A step
-                          whose gradients overflow is skipped and lowers the scale; that is a bad step only where the scale
-                          is fixed or at its lowest.'
+                        description: DeepSpeed's fp16 settings. A step whose gradients overflow is skipped and lowers the
+                          loss scale. It counts as a bad step only if the scale is fixed or already at its minimum.
                         properties:
                           enabled:
                             type: boolean
-                            description: Replaces training.precision.
+                            description: If true, overrides training.precision with fp16.
                             default: false
                           loss_scale:
                             type: number
-                            description: '0: dynamic.'
+                            description: A fixed loss scale, or 0 for dynamic loss scaling.
                             default: 0
                             x-kubernetes-validations:
                             - message: training.deepspeed.fp16.loss_scale must be from 0 to 1000000000.0; 0 means dynamic
                               rule: self >= 0 && self <= 1000000000.0
                           initial_scale_power:
                             type: integer
-                            description: The first scale is 2 to this power.
+                            description: The initial dynamic loss scale is 2 to this power.
                             default: 16
                             x-kubernetes-validations:
                             - message: training.deepspeed.fp16.initial_scale_power must be from 0 to 32; 16 is common
                               rule: self >= 0 && self <= 32
                           loss_scale_window:
                             type: integer
-                            description: Steps without overflow after which the scale doubles.
+                            description: The number of steps without overflow after which the loss scale doubles.
                             default: 1000
                             x-kubernetes-validations:
                             - message: training.deepspeed.fp16.loss_scale_window must be from 1 to 1000000000; 1000 is common
                               rule: self >= 1 && self <= 1000000000
                           hysteresis:
                             type: integer
-                            description: Overflows after which the scale halves.
+                            description: The number of overflows after which the loss scale is halved.
                             default: 2
                             x-kubernetes-validations:
                             - message: training.deepspeed.fp16.hysteresis must be from 1 to 1000; 2 is common
                               rule: self >= 1 && self <= 1000
                           min_loss_scale:
                             type: integer
-                            description: Below it the scale never falls.
+                            description: The minimum dynamic loss scale.
                             default: 1
                             x-kubernetes-validations:
                             - message: training.deepspeed.fp16.min_loss_scale must be from 1 to 1000000000; 1 is common
                               rule: self >= 1 && self <= 1000000000
                       bf16:
                         type: object
-                        description: 'Mapped to training.precision: bf16.'
+                        description: DeepSpeed's bf16 settings.
                         properties:
                           enabled:
                             type: boolean
-                            description: Replaces training.precision.
+                            description: If true, overrides training.precision with bf16.
                             default: false
                       fp8:
                         type: object
-                        description: 'Mapped to training.precision: fp8. DeepSpeed itself takes this block and does nothing
-                          with it.'
+                        description: FP8 settings. The trainer implements them, because DeepSpeed itself ignores this block.
                         properties:
                           enabled:
                             type: boolean
-                            description: Replaces training.precision.
+                            description: If true, overrides training.precision with fp8.
                             default: false
                           format:
                             type: string
-                            description: Gradients in e5m2, all else in e4m3.
+                            description: The FP8 format. `HYBRID` uses e5m2 for gradients and e4m3 for everything else.
                             default: HYBRID
                             enum:
                             - HYBRID
                       zero_optimization:
                         type: object
-                        description: Passed through, on top of what the trainer sets.
+                        description: ZeRO settings that are passed to DeepSpeed and override the trainer's defaults.
                         x-kubernetes-validations:
-                        - message: 'training.deepspeed.zero_optimization.offload_param needs stage 3: below it, the device
-                            keeps all weights; set it, or remove the offload'
+                        - message: 'training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages keep all
+                            weights on the device; set stage to 3, or remove offload_param'
                           rule: self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'
-                        - message: 'training.deepspeed.zero_optimization.stage3_gather_16bit_weights_on_model_save is refused:
-                            checkpoints are those of spec.checkpoint, and ciuic-export makes a model of one; remove it'
+                        - message: 'training.deepspeed.zero_optimization.stage3_gather_16bit_weights_on_model_save is not
+                            supported: use ciuic-export to convert a checkpoint to model weights; remove this key'
                           rule: '!has(self.stage3_gather_16bit_weights_on_model_save)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_partitions is not supported: every stage is done
-                            by the engine of stage 3, which has no such choice; remove it'
+                        - message: 'training.deepspeed.zero_optimization.allgather_partitions is not supported: all stages
+                            run on the ZeRO-3 engine, which does not have this option; remove it'
                           rule: '!has(self.allgather_partitions)'
-                        - message: 'training.deepspeed.zero_optimization.allgather_bucket_size is not supported: every stage is
-                            done by the engine of stage 3, which has no such choice; remove it'
+                        - message: 'training.deepspeed.zero_optimization.allgather_bucket_size is not supported: all stages
+                            run on the ZeRO-3 engine, which does not have this option; remove it'
                           rule: '!has(self.allgather_bucket_size)'
-                        - message: 'training.deepspeed.zero_optimization.reduce_scatter is not supported: each rank gets its part
-                            of the gradients alone; remove it'
+                        - message: 'training.deepspeed.zero_optimization.reduce_scatter is not supported: each rank always
+                            receives only its own gradient partition; remove it'
                           rule: '!has(self.reduce_scatter)'
-                        - message: 'training.deepspeed.zero_optimization.round_robin_gradients is not supported: every stage is
-                            done by the engine of stage 3, which has no such choice; remove it'
+                        - message: 'training.deepspeed.zero_optimization.round_robin_gradients is not supported: all stages
+                            run on the ZeRO-3 engine, which does not have this option; remove it'
                           rule: '!has(self.round_robin_gradients)'
                         properties:
                           stage:
                             type: integer
-                            description: '`3`: each rank keeps its part of the weights, and gathers a layer whenever it is
-                              needed. `2`: each keeps all weights, and gathers them once after an update. Gradients and optimizer
-                              are divided in both. `1` is done as `2`.'
+                            description: The ZeRO stage. `3` partitions the weights and gathers each layer on demand. `2`
+                              keeps all weights on every rank and gathers them once per update. Both partition the gradients
+                              and optimizer state. `1` is treated as `2`.
                             default: 3
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.stage must be from 1 to 3; 3 needs the least memory
                               rule: self >= 1 && self <= 3
                           offload_param:
                             type: object
-                            description: Of the parameters that compute.
+                            description: Offloads the model parameters to host memory or disk.
                             x-kubernetes-validations: &id001
-                            - message: 'training.deepspeed.zero_optimization: an offload has an nvme_path with device nvme,
-                                and only then; add it, /cache for example, or remove it'
+                            - message: 'training.deepspeed.zero_optimization: nvme_path must be set if and only if the offload
+                                device is nvme; set it, for example to /cache, or remove it'
                               rule: has(self.nvme_path) == (self.device == 'nvme')
                             properties:
                               device:
                                 type: string
-                                description: '`cpu`: in the memory of the host. `nvme`: on a local disk, of which the kernel
-                                  keeps in memory what has room there.'
+                                description: The offload target. `cpu` uses host memory. `nvme` uses a local disk, through
+                                  the kernel's page cache.
                                 default: none
                                 enum: &id002
                                 - none
@@ -1092,166 +1100,173 @@ spec:
                                 - nvme
                               nvme_path:
                                 type: string
-                                description: 'For nvme: a folder of the pod on that disk, for example /cache, where spec.cache
-                                  is mounted.'
+                                description: The directory in the pod for NVMe offload, for example /cache, where spec.cache
+                                  is mounted.
                                 minLength: 1
                                 maxLength: 1024
                               pin_memory:
                                 type: boolean
-                                description: 'Host memory that is never swapped: faster to copy, and needs the locked memory.'
+                                description: If true, offloading uses pinned (page-locked) host memory, which makes transfers
+                                  faster but cannot be swapped.
                                 default: false
                           offload_optimizer:
                             type: object
-                            description: Of fp32 parameters and moments; they are updated on the host then.
+                            description: Offloads the fp32 master weights and optimizer moments. The optimizer step then runs
+                              on the CPU.
                             x-kubernetes-validations: *id001
                             properties:
                               device:
                                 type: string
-                                description: '`cpu`: in the memory of the host. `nvme`: on a local disk, of which the kernel
-                                  keeps in memory what has room there.'
+                                description: The offload target. `cpu` uses host memory. `nvme` uses a local disk, through
+                                  the kernel's page cache.
                                 default: none
                                 enum: *id002
                               nvme_path:
                                 type: string
-                                description: 'For nvme: a folder of the pod on that disk, for example /cache, where spec.cache
-                                  is mounted.'
+                                description: The directory in the pod for NVMe offload, for example /cache, where spec.cache
+                                  is mounted.
                                 minLength: 1
                                 maxLength: 1024
                               pin_memory:
                                 type: boolean
-                                description: 'Host memory that is never swapped: faster to copy, and needs the locked memory.'
+                                description: If true, offloading uses pinned (page-locked) host memory, which makes transfers
+                                  faster but cannot be swapped.
                                 default: false
                           overlap_comm:
                             type: boolean
-                            description: Reduce gradients while the backward pass goes on.
+                            description: If true, gradient reduction overlaps with the backward pass.
                           contiguous_gradients:
                             type: boolean
-                            description: Copy gradients into one buffer as they are made.
+                            description: If true, gradients are copied into a contiguous buffer as they are computed.
                           reduce_bucket_size:
                             type: number
-                            description: Elements reduced at a time.
+                            description: The number of gradient elements that are reduced in one operation.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.reduce_bucket_size must be from 0 to 1000000000000.0;
                                 5e8 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           stage3_prefetch_bucket_size:
                             type: number
-                            description: Elements gathered ahead.
+                            description: The number of parameter elements that are prefetched.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.stage3_prefetch_bucket_size must be from 0 to
                                 1000000000000.0; 5e8 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           stage3_param_persistence_threshold:
                             type: number
-                            description: Parameters of fewer elements stay gathered.
+                            description: Parameters with fewer elements than this stay gathered on every rank.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.stage3_param_persistence_threshold must be from
                                 0 to 1000000000000.0; 1e4 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           stage3_max_live_parameters:
                             type: number
-                            description: Elements gathered at most.
+                            description: The maximum number of parameter elements that are gathered at the same time.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.stage3_max_live_parameters must be from 0 to 1000000000000.0;
                                 1e9 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           stage3_max_reuse_distance:
                             type: number
-                            description: Elements within which a parameter that is used again stays gathered.
+                            description: A parameter stays gathered if it is used again within this many parameter elements.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.stage3_max_reuse_distance must be from 0 to 1000000000000.0;
                                 1e9 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           sub_group_size:
                             type: number
-                            description: Elements updated at a time.
+                            description: The number of parameter elements that the optimizer updates at a time.
                             x-kubernetes-validations:
                             - message: training.deepspeed.zero_optimization.sub_group_size must be from 0 to 1000000000000.0;
                                 1e9 is common
                               rule: self >= 0 && self <= 1000000000000.0
                           stage3_gather_16bit_weights_on_model_save:
                             type: boolean
-                            description: Refused.
+                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
+                              error.
                           allgather_partitions:
                             type: boolean
-                            description: Refused.
+                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
+                              error.
                           allgather_bucket_size:
                             type: number
-                            description: Refused.
+                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
+                              error.
                           reduce_scatter:
                             type: boolean
-                            description: Refused.
+                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
+                              error.
                           round_robin_gradients:
                             type: boolean
-                            description: Refused.
+                            description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an
+                              error.
                       steps_per_print:
                         type: integer
-                        description: 'Passed through: steps from one line of DeepSpeed''s own to the next; the trainer''s
-                          line comes every step.'
+                        description: The number of steps between DeepSpeed's own log lines. The trainer logs every step regardless.
                         x-kubernetes-validations:
                         - message: training.deepspeed.steps_per_print must be from 1 to 1000000000; 2000 keeps the log short
                           rule: self >= 1 && self <= 1000000000
                       wall_clock_breakdown:
                         type: boolean
-                        description: 'Passed through: DeepSpeed''s timers, which wait for the device at every step.'
+                        description: If true, enables DeepSpeed's timers, which synchronize the device at every step.
                       train_batch_size:
                         type: number
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                       optimizer:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       scheduler:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       activation_checkpointing:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       communication_data_type:
                         type: string
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         maxLength: 64
                       data_types:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       checkpoint:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       elasticity:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                       amp:
                         type: object
-                        description: Refused.
+                        description: This DeepSpeed option is not supported by the built-in trainer. Setting it is an error.
                         x-kubernetes-preserve-unknown-fields: true
                   deepspeedConfigMap:
                     type: object
-                    description: 'A DeepSpeed configuration as JSON, in a ConfigMap of the job''s namespace. It is mounted
-                      into the pods, and the ranks check it by the same rules as `deepspeed`: one that breaks them ends the
-                      attempt with the sentence.'
+                    description: Refers to a DeepSpeed JSON configuration in a ConfigMap in the job's namespace. The ranks
+                      validate it at startup with the same rules as `deepspeed`, and exit with an error if it is invalid.
                     required:
                     - name
                     properties:
                       name:
                         type: string
-                        description: 'Of the ConfigMap. Best one that is immutable: ranks that read different ones end the
-                          attempt.'
+                        description: The name of the ConfigMap. Prefer an immutable one, because the attempt fails if ranks
+                          read different versions.
                         minLength: 1
                         maxLength: 253
                       key:
                         type: string
-                        description: Whose value is the configuration.
+                        description: The ConfigMap key that contains the DeepSpeed configuration.
                         default: ds_config.json
                         minLength: 1
                         maxLength: 253
               command:
                 type: array
-                description: 'A script that can start under torchrun: it finds RANK, WORLD_SIZE, MASTER_ADDR and their like.'
+                description: A custom training command that runs once per rank. It receives the same environment variables
+                  as under torchrun, such as RANK, WORLD_SIZE and MASTER_ADDR.
                 minItems: 1
                 maxItems: 64
                 items:
@@ -1268,18 +1283,19 @@ spec:
                 - Never
               checkpoint:
                 type: object
-                description: Where checkpoints go, how often, and what is kept. Needed with `training`; with `command` they
-                  are those that the script makes by `ciuic_trainer.checkpoint`.
+                description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
+                  to the checkpoints that the script saves with `ciuic_trainer.checkpoint`.
                 x-kubernetes-validations:
-                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot;
-                    change one of the two'
+                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded
+                    from a snapshot; change one of the two'
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
                 properties:
                   path:
                     type: string
-                    description: '`s3://bucket/prefix`, in a store that knows conditional writes (`If-None-Match`, `If-Match`);
-                      a job on another says so at its start. May be given by the annotation ciuic.io/checkpoint-path instead.'
+                    description: The checkpoint location, as `s3://bucket/prefix`. The store must support conditional writes
+                      (`If-None-Match` and `If-Match`), which is checked when the job starts. You can also set it with the
+                      annotation ciuic.io/checkpoint-path.
                     maxLength: 1024
                     x-kubernetes-validations:
                     - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; write
@@ -1287,49 +1303,50 @@ spec:
                       rule: self.matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
                   run:
                     type: string
-                    description: 'What the checkpoints belong to; outlives the job object. Absent: `<namespace>/<name>`.'
+                    description: The name of the training run that owns the checkpoints. A run outlives the job, so a new
+                      job can resume it. Defaults to `<namespace>/<name>`.
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and must not
-                        end with a slash; for example, use team-a/moe-16b
+                    - message: checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and
+                        must not end with a slash; for example, use team-a/moe-16b
                       rule: self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')
                   resume:
                     type: string
-                    description: 'Never: refused when the run already has checkpoints.'
+                    description: '`Auto` resumes from the run''s latest checkpoint. `Never` rejects the job if the run already
+                      has checkpoints.'
                     default: Auto
                     enum:
                     - Auto
                     - Never
                   secretName:
                     type: string
-                    description: Secret of this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN,
-                      if any). When it changes, running pods take the new keys within two minutes. The keys are removed from
-                      the ranks' environment, but any code in the trainer container can read them from the mounted Secret.
+                    description: The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
+                      and optionally AWS_SESSION_TOKEN. Running pods pick up rotated keys within 2 minutes. The keys are removed
+                      from the ranks' environment, but any code in the trainer container can read them from the mounted Secret.
                       Grant them only the access that this job needs.
                     minLength: 1
                     maxLength: 253
                   s3:
                     type: object
-                    description: How to reach the store; what is absent is left to the AWS defaults.
+                    description: Connection settings for the S3 store. Unset fields use the AWS defaults.
                     default: {}
                     properties:
                       endpoint:
                         type: string
-                        description: 'URL of an S3-compatible store; absent: AWS.'
+                        description: The URL of an S3-compatible store. Defaults to AWS S3.
                         maxLength: 1024
                         x-kubernetes-validations:
                         - message: checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000
                           rule: self.startsWith('http://') || self.startsWith('https://')
                       region:
                         type: string
-                        description: 'AWS region; absent: what the store answers to by default.'
+                        description: The region of the bucket. Defaults to the store's default region.
                         maxLength: 64
                       pathStyle:
                         type: boolean
-                        description: '`true`: the bucket stands in the path, as stores of one''s own want it, MinIO or Ceph.
-                          `false`: before the host''s name, as clouds want it. Absent: as AWS has it, and in the path where
-                          an endpoint is given.'
+                        description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
+                          URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
                   everySteps:
                     type: integer
                     description: The number of optimizer steps between checkpoints in S3.
@@ -1339,166 +1356,169 @@ spec:
                       rule: self >= 1 && self <= 1000000000
                   memory:
                     type: object
-                    description: Checkpoints kept in the pods' memory, from which a job resumes when its pods survive.
+                    description: Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts
+                      in the same pods.
                     default: {}
                     properties:
                       everySteps:
                         type: integer
-                        description: Optimizer steps from one copy in memory to the next.
+                        description: The number of optimizer steps between in-memory snapshots.
                         default: 10
                         x-kubernetes-validations:
                         - message: checkpoint.memory.everySteps must be from 1 to 1000000000; 10 is common
                           rule: self >= 1 && self <= 1000000000
                       peers:
                         type: integer
-                        description: '1: the next pod keeps a copy of the newest shards, and a pod that is lost costs no more
-                          steps than a rank that is.'
+                        description: Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses
+                          no more steps than a rank crash.
                         default: 0
                         x-kubernetes-validations:
                         - message: checkpoint.memory.peers must be from 0 to 1; 1 replicates snapshots to a peer pod
                           rule: self >= 0 && self <= 1
                       sizeLimit:
                         type: string
-                        description: 'Size of the memory-backed volume of one pod; absent: three shards of every rank, computed
-                          from the model, and two more with `peers`. Needed with `command`.'
+                        description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
+                          of 3 snapshots per rank, or 5 with `peers`. Required with `command`.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
                     type: object
-                    description: Which checkpoints stay in S3.
+                    description: The retention policy for checkpoints in S3.
                     default: {}
                     properties:
                       last:
                         type: integer
-                        description: Newest checkpoints kept in S3; older ones are deleted, but for the one with the lowest
-                          held-out loss among those that were made right after an evaluation. In a bucket with versions only
-                          a lifecycle rule for old ones frees their room.
+                        description: The number of most recent checkpoints to keep in S3. Of the checkpoints saved right after
+                          an evaluation, the one with the lowest evaluation loss is also kept. A versioned bucket needs a
+                          lifecycle rule to free the space of deleted checkpoints.
                         default: 3
                         x-kubernetes-validations:
                         - message: checkpoint.keep.last must be from 2 to 1000; the newest two are always kept
                           rule: self >= 2 && self <= 1000
                       everySteps:
                         type: integer
-                        description: 'Of every so many steps one checkpoint stays for good: the first at or after each multiple.
-                          0: none does.'
+                        description: Permanently keeps the first checkpoint at or after each multiple of this number of steps.
+                          0 disables this.
                         default: 0
                         x-kubernetes-validations:
                         - message: checkpoint.keep.everySteps must be from 0 to 1000000000; 0 keeps only the most recent checkpoints
                           rule: self >= 0 && self <= 1000000000
               watchdog:
                 type: object
-                description: 'Its presence, or the label ciuic.io/watchdog: "true", turns restarts on.'
+                description: 'Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog:
+                  "true", enables automatic restarts.'
                 x-kubernetes-validations:
                 - message: watchdog.logRules must have different names; rename one
                   rule: '!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))'
                 properties:
                   mode:
                     type: string
-                    description: '`Restart`: ranks that hang are restarted. `Notify`: that they stand still is said, with
-                      their stacks; nothing is done. What has ended is restarted in both.'
+                    description: '`Restart` restarts ranks that hang. `Notify` only reports the hang, with stack traces. Ranks
+                      that crash are restarted in both modes.'
                     default: Restart
                     enum: &id003
                     - Restart
                     - Notify
                   modes:
                     type: object
-                    description: For one kind of judgement another mode than watchdog.mode.
+                    description: Overrides watchdog.mode for individual failure detectors.
                     default: {}
                     properties:
                       hang:
                         type: string
-                        description: All ranks stand still for longer than their deadlines.
+                        description: The watchdog mode for hangs, in which no rank makes progress within its phase timeout.
                         enum: *id003
                       lostPod:
                         type: string
-                        description: Nobody hears a pod, neither the operator nor its neighbours.
+                        description: The watchdog mode for a pod that neither the operator nor its peers can reach.
                         enum: *id003
                       gpuFault:
                         type: string
-                        description: Ranks stand still beside a GPU that no process can use any more.
+                        description: The watchdog mode for ranks that stall while one of their GPUs is unusable.
                         enum: *id003
                       nodeTermination:
                         type: string
-                        description: A taint says that a pod's node is about to go.
+                        description: The watchdog mode for a pod whose node has a taint that announces its termination.
                         enum: *id003
                   timeouts:
                     type: object
-                    description: 'Seconds that all ranks may stay in one place before that is a standstill. Absent: learned
-                      from the job, as four times what 99 of 100 stays took and at least 30 s, for data and for a `command`
-                      10 minutes; before a rank has made 20 in a phase, 10 minutes for init and step and 30 minutes for the
-                      rest.'
+                    description: The time that all ranks can spend in one training phase without progress before the job counts
+                      as stalled. By default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10
+                      minutes for the data phase and for a custom `command`). Until a rank has completed a phase 20 times,
+                      the default is 10 minutes for init and step, and 30 minutes for the other phases.
                     default: {}
                     properties:
                       initSeconds:
                         type: integer
-                        description: Process start, process group, engine.
+                        description: The timeout for starting the process and initializing the process group and the training
+                          engine.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.initSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.initSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
+                            to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       compileSeconds:
                         type: integer
-                        description: The first step of an attempt.
+                        description: The timeout for the first step after each start, which can include compilation.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.compileSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.compileSeconds must be from 5 to 10000000; 1800 is half an hour; omit
+                            it to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       restoreSeconds:
                         type: integer
-                        description: Loading a checkpoint from the memory tier, or pretrained weights.
+                        description: The timeout for loading a snapshot or pretrained weights.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.restoreSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.restoreSeconds must be from 5 to 10000000; 1800 is half an hour; omit
+                            it to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       stepSeconds:
                         type: integer
-                        description: One micro-step, or the update after the last one.
+                        description: The timeout for one micro-step or one optimizer update.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.stepSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.stepSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
+                            to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       evalSeconds:
                         type: integer
-                        description: One evaluation.
+                        description: The timeout for one evaluation.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.evalSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.evalSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
+                            to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       checkpointSeconds:
                         type: integer
-                        description: One copy into the memory tier.
+                        description: The timeout for saving one in-memory snapshot.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.checkpointSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.checkpointSeconds must be from 5 to 10000000; 1800 is half an hour; omit
+                            it to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                       dataSeconds:
                         type: integer
-                        description: Reading samples, or waiting for them.
+                        description: The timeout for reading or waiting for training data.
                         x-kubernetes-validations:
-                        - message: watchdog.timeouts.dataSeconds must be from 5 to 10000000; 1800 is half an hour; remove
-                            it to have it learned
+                        - message: watchdog.timeouts.dataSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
+                            to derive the timeout from observed durations
                           rule: self >= 5 && self <= 10000000
                   logRules:
                     type: array
-                    description: What lines of the ranks mean. Known fatal lines of CUDA, NCCL and CANN are looked for beside
-                      them.
+                    description: Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal
+                      CUDA, NCCL and CANN errors.
                     default: []
                     maxItems: 16
                     items:
                       type: object
-                      description: One expression. Alone it means that a line that matches is a fault; with expectWithinSeconds
-                        or recurEverySeconds, that its absence is one.
+                      description: A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds,
+                        it triggers when no matching line appears in time.
                       required:
                       - name
                       - pattern
                       x-kubernetes-validations:
-                      - message: watchdog.logRules[].stopPattern ends what expectWithinSeconds or recurEverySeconds wait for;
-                          give one of them, or remove it
+                      - message: watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds; set one
+                          of them, or remove stopPattern
                         rule: '!has(self.stopPattern) || has(self.expectWithinSeconds) || has(self.recurEverySeconds)'
                       properties:
                         name:
                           type: string
-                          description: What the rule is called in reasons and alerts.
+                          description: The name that identifies the log rule in status messages and alerts.
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           minLength: 1
                           maxLength: 63
@@ -1509,13 +1529,14 @@ spec:
                           minLength: 1
                           maxLength: 512
                           x-kubernetes-validations:
-                          - message: watchdog.logRules[].pattern must be a regular expression in RE2 syntax; write for
-                              example ^step [0-9]+
+                          - message: watchdog.logRules[].pattern must be a regular expression in RE2 syntax; for example,
+                              use ^step [0-9]+
                             rule: '''''.matches(self) || !''''.matches(self)'
                         action:
                           type: string
-                          description: '`Restart`: the ranks are restarted, as after a failure. `Fail`: the job fails, where
-                            a restart would only repeat it. `Notify`: it is said in a condition and an event.'
+                          description: The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails
+                            the job; use it for errors that a restart cannot fix. `Notify` only sets a condition and records
+                            an event.
                           default: Restart
                           enum:
                           - Restart
@@ -1523,71 +1544,72 @@ spec:
                           - Notify
                         expectWithinSeconds:
                           type: integer
-                          description: So long after the ranks were started some rank must have printed such a line.
+                          description: At least one rank must print a matching line within this many seconds after the ranks
+                            start.
                           x-kubernetes-validations:
                           - message: watchdog.logRules[].expectWithinSeconds must be from 1 to 10000000; 600 is ten minutes
                             rule: self >= 1 && self <= 10000000
                         recurEverySeconds:
                           type: integer
-                          description: Once such a line was printed, the next must follow within this time, from whichever
-                            rank.
+                          description: After each matching line, any rank must print another one within this many seconds.
                           x-kubernetes-validations:
                           - message: watchdog.logRules[].recurEverySeconds must be from 1 to 10000000; 600 is ten minutes
                             rule: self >= 1 && self <= 10000000
                         stopPattern:
                           type: string
-                          description: 'After a line that matches this, no more lines are waited for: the training is over,
-                            say, and something else begins.'
+                          description: A line that matches this pattern disables the rule's timeouts, for example when training
+                            ends and an export begins.
                           minLength: 1
                           maxLength: 512
                           x-kubernetes-validations:
-                          - message: watchdog.logRules[].stopPattern must be a regular expression in RE2 syntax; write
-                              for example ^step [0-9]+
+                          - message: watchdog.logRules[].stopPattern must be a regular expression in RE2 syntax; for example,
+                              use ^step [0-9]+
                             rule: '''''.matches(self) || !''''.matches(self)'
                   restarts:
                     type: object
-                    description: Budget of restarts.
+                    description: Limits how often the job is restarted.
                     default: {}
                     properties:
                       max:
                         type: integer
-                        description: Restarts after software failures within windowSeconds; one more fails the job. Disruptions
-                          are not counted.
+                        description: The maximum number of restarts after software failures within windowSeconds. One more
+                          fails the job. Disruptions, such as evictions, do not count.
                         default: 10
                         x-kubernetes-validations:
                         - message: watchdog.restarts.max must be from 0 to 1000; 10 is common
                           rule: self >= 0 && self <= 1000
                       windowSeconds:
                         type: integer
-                        description: Length of the sliding window in which restarts are counted.
+                        description: The length in seconds of the sliding window in which restarts are counted.
                         default: 3600
                         x-kubernetes-validations:
                         - message: watchdog.restarts.windowSeconds must be from 60 to 100000000; 3600 is an hour
                           rule: self >= 60 && self <= 100000000
                   spares:
                     type: integer
-                    description: 'Warm pods beside `nodes`: each has pulled the image, imported what ranks import and passed
-                      its checks, and takes the slot of a lost pod at once. Each holds as much of its node as a rank pod does.'
+                    description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, imported
+                      the training libraries and passed the preflight checks, so it can replace a lost pod immediately. It
+                      requests the same resources as a training pod.
                     default: 0
                     x-kubernetes-validations:
                     - message: watchdog.spares must be from 0 to 64; 1 or 2 are common
                       rule: self >= 0 && self <= 64
               network:
                 type: object
-                description: How the ranks reach each other.
+                description: Network settings for communication between ranks.
                 default: {}
                 properties:
                   interface:
                     type: string
-                    description: 'Interface for collectives, checked in every pod to exist and be up. Absent: the libraries
-                      choose.'
+                    description: The network interface for collective operations. Each pod checks that it exists and is up.
+                      By default, the collective library chooses one.
                     maxLength: 15
                     x-kubernetes-validations:
                     - message: network.interface must be one interface name as `ip link` shows it, for example ib0
                       rule: self.matches('^[A-Za-z0-9_.@-]+$')
                   rdma:
                     type: object
-                    description: RDMA devices of the rank pods.
+                    description: Configures RDMA devices for the training pods.
                     default:
                       mode: None
                       count: 1
@@ -1600,8 +1622,8 @@ spec:
                     properties:
                       mode:
                         type: string
-                        description: 'SharedDevice: the resource of an RDMA shared device plugin, and the capability to lock
-                          memory.'
+                        description: '`SharedDevice` requests a resource from the RDMA shared device plugin and adds the capability
+                          to lock memory.'
                         default: None
                         enum:
                         - None
@@ -1613,14 +1635,14 @@ spec:
                         maxLength: 253
                       count:
                         type: integer
-                        description: Units of the resource for each pod.
+                        description: The number of units of the RDMA resource to request per pod.
                         default: 1
                         x-kubernetes-validations:
                         - message: network.rdma.count must be from 1 to 64; 1 is enough for a shared device
                           rule: self >= 1 && self <= 64
                       networks:
                         type: string
-                        description: 'Value of the k8s.v1.cni.cncf.io/networks annotation: secondary networks of the pod.'
+                        description: The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation.
                         minLength: 1
                         maxLength: 1024
               memory:
@@ -1630,22 +1652,23 @@ spec:
                 properties:
                   shm:
                     type: string
-                    description: Size of /dev/shm; counted into the memory limit by Kubernetes when one is set.
+                    description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
                     default: 1Gi
                     pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                   transparentHugePages:
                     type: string
-                    description: 'Never: turned off for the training processes by prctl, whatever the node has set.'
+                    description: '`Never` disables transparent huge pages for the training processes. `Inherit` uses the node''s
+                      setting.'
                     default: Inherit
                     enum:
                     - Inherit
                     - Never
               cache:
                 type: object
-                description: A local disk for data, mounted at /cache and named to the ranks as CIUIC_CACHE_DIR. Token shards
-                  from S3 are kept there, in the folder ciuic-tokens, which jobs on a node may share; what was used longest
-                  ago makes room, below `size` and before the disk is nine tenths full.
+                description: A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are
+                  stored in its ciuic-tokens directory, which jobs on the same node can share. The least recently used shards
+                  are evicted to stay below `size` and below 90% disk usage.
                 x-kubernetes-validations:
                 - message: cache.path is required with medium HostPath; set it to a directory on the node's local disk
                   rule: self.medium != 'HostPath' || has(self.path)
@@ -1656,53 +1679,57 @@ spec:
                 properties:
                   medium:
                     type: string
-                    description: EmptyDir lives as long as the pod; HostPath is a folder of the node and outlives it.
+                    description: The volume type of the cache. `EmptyDir` is deleted with the pod. `HostPath` is a directory
+                      on the node that outlives the pod.
                     default: EmptyDir
                     enum:
                     - EmptyDir
                     - HostPath
                   path:
                     type: string
-                    description: Folder of the node, for HostPath.
+                    description: The directory on the node for a HostPath cache.
                     maxLength: 1024
                     x-kubernetes-validations:
                     - message: cache.path must be an absolute path, for example /mnt/nvme0/cache
                       rule: self.startsWith('/')
                   size:
                     type: string
-                    description: 'Limit of the volume, for EmptyDir; absent: the node''s.'
+                    description: The size limit of an EmptyDir cache. By default, only the node's disk limits it.
                     pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
               runPolicy:
                 type: object
-                description: When the job pauses, gives up, and is cleaned away.
+                description: Controls suspension, deadlines and cleanup of the job.
                 default: {}
                 properties:
                   suspend:
                     type: boolean
-                    description: Stop gracefully with a last checkpoint, and remove the pods, until it is false again.
+                    description: If true, the job saves a final checkpoint and its pods are deleted. Set it to false to resume.
                     default: false
                   startupDeadlineSeconds:
                     type: integer
-                    description: 'How long the first pods may take to be ready before the job fails. Absent: for ever.'
+                    description: The job fails if its first pods are not ready within this many seconds. By default, there
+                      is no limit.
                     x-kubernetes-validations:
                     - message: runPolicy.startupDeadlineSeconds must be from 1 to 100000000; 3600 allows an hour for scheduling
                       rule: self >= 1 && self <= 100000000
                   activeDeadlineSeconds:
                     type: integer
-                    description: 'How long the job may take from its start. Absent: for ever.'
+                    description: The job fails if it has not finished this many seconds after it started. By default, there
+                      is no limit.
                     x-kubernetes-validations:
                     - message: runPolicy.activeDeadlineSeconds must be from 1 to 100000000; 86400 is a day
                       rule: self >= 1 && self <= 100000000
                   ttlSecondsAfterFinished:
                     type: integer
-                    description: 'When a finished job deletes itself. Absent: never.'
+                    description: The job is deleted this many seconds after it finishes. By default, it is kept.
                     x-kubernetes-validations:
                     - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps the job for a day
                       rule: self >= 0 && self <= 100000000
                   cleanPodPolicy:
                     type: string
-                    description: 'Pods deleted when the job has ended: those still running, all, or none.'
+                    description: 'Selects the pods to delete when the job finishes: those that are still running, all, or
+                      none.'
                     default: Running
                     enum:
                     - None
@@ -1710,11 +1737,11 @@ spec:
                     - All
               alerts:
                 type: array
-                description: Who is told in the chat when something happens to the job.
+                description: The receivers that get alerts about this job.
                 maxItems: 8
                 items:
                   type: object
-                  description: One receiver, and what it is told of.
+                  description: Selects the alerts that are sent to one receiver.
                   required:
                   - receiver
                   properties:
@@ -1724,13 +1751,12 @@ spec:
                         to other namespaces, it gets no alerts and the job has the condition `UnknownReceiver`.
                       maxLength: 40
                       x-kubernetes-validations:
-                      - message: alerts[].receiver may contain only lowercase letters, digits and dashes; name a receiver of the
-                          chart's alerts.receivers, for example oncall
+                      - message: alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from
+                          the chart's alerts.receivers, for example oncall
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     when:
                       type: array
-                      description: 'What it is told of; absent: everything. (Not `on`, which YAML 1.1, and so kubectl, reads
-                        as `true`.)'
+                      description: The kinds of alerts to send to this receiver. Defaults to all kinds.
                       minItems: 1
                       maxItems: 17
                       items:
@@ -1755,12 +1781,12 @@ spec:
                         - Complete
               podTemplate:
                 type: object
-                description: 'Refines the rank pods: metadata and pod spec are merged over what the operator builds. The container
-                  `trainer` is the one that trains; env given here wins, except names that the protocol owns. Steps longer
-                  than 30 s need a longer terminationGracePeriodSeconds, of which ranks have half for the step they are in
-                  and a last checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
-                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
-                  the pod requests the size of the memory tier.'
+                description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
+                  builds. Training runs in the container `trainer`. Environment variables set here override the defaults,
+                  except for reserved names. If a step takes longer than 30 s, raise terminationGracePeriodSeconds: ranks
+                  get half of it to finish the step and save a final checkpoint. Pods are evicted after 10 s on a not-ready
+                  or unreachable node, unless you set your own toleration for that taint. The memory tier is added to the
+                  memory request and limit; if you set neither, the pod requests the size of the memory tier.'
                 x-kubernetes-validations:
                 - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
@@ -1774,12 +1800,12 @@ spec:
                   rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) || c.env.all(e,
                     !(e.name in [''RANK'', ''WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''GROUP_RANK'', ''NODE_RANK'',
                     ''MASTER_ADDR'', ''MASTER_PORT'', ''TORCHELASTIC_RUN_ID'', ''TORCHELASTIC_RESTART_COUNT'', ''CIUIC_AGENT_CONFIG''])))'
-                - message: podTemplate.spec.containers[] gives trainer a command, which would take the place of the agent;
-                    write it as spec.command, beside podTemplate
+                - message: podTemplate.spec.containers[] sets command or args for trainer, which would replace the agent;
+                    use spec.command instead
                   rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != ''trainer''
                     || (!has(c.command) && !has(c.args)))'
-                - message: podTemplate.spec.containers[] holds a container that is not trainer and has no image; name it trainer
-                    to refine the container that trains, else give it an image
+                - message: podTemplate.spec.containers[] has a container that is not trainer and has no image; name it trainer
+                    to customize the training container, or set its image
                   rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name == ''trainer''
                     || has(c.image))'
                 properties:
@@ -2547,8 +2573,8 @@ spec:
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
-          message: 'training.model cannot be changed; delete the job and apply it again with another checkpoint.run: checkpoints
-            fit one model, data and seed'
+          message: 'training.model cannot be changed; delete the job and apply it again with another checkpoint.run: existing
+            checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.sequenceLength)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.sequenceLength))
             && (!(has(self.spec.training) && has(self.spec.training.sequenceLength)) || self.spec.training.sequenceLength
@@ -2558,18 +2584,18 @@ spec:
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.seed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.seed))
             && (!(has(self.spec.training) && has(self.spec.training.seed)) || self.spec.training.seed == oldSelf.spec.training.seed)
-          message: 'training.seed cannot be changed; delete the job and apply it again with another checkpoint.run: checkpoints
-            fit one model, data and seed'
+          message: 'training.seed cannot be changed; delete the job and apply it again with another checkpoint.run: existing
+            checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)
-          message: checkpoint.path cannot be changed; delete the job and apply it again (it goes on from what it finds there,
-            or starts at step 0)
+          message: checkpoint.path cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
+            new location, or starts at step 0)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.run))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) || self.spec.checkpoint.run == oldSelf.spec.checkpoint.run)
-          message: checkpoint.run cannot be changed; delete the job and apply it again (it goes on from what it finds there,
-            or starts at step 0)
+          message: checkpoint.run cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
+            new location, or starts at step 0)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resume))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resume)) || self.spec.checkpoint.resume == oldSelf.spec.checkpoint.resume)
@@ -2591,56 +2617,56 @@ spec:
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'image may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or, when
-            the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'image may change only while the job is suspended; set runPolicy.suspend: true and wait for the state Suspended,
+            or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
             == oldSelf.spec.podTemplate)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state ==
             'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for it, or,
-            when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'podTemplate may change only while the job is suspended; set runPolicy.suspend: true and wait for the state
+            Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
             oldSelf.spec.checkpoint.everySteps)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'checkpoint.everySteps may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.steps may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
-            or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'training.steps may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
             && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.data may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
-            or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'training.data may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
             && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
             == oldSelf.spec.training.microBatchSize)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.microBatchSize may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.rankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.autoRankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.autoRankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.autoRankWeights)) || self.spec.training.autoRankWeights
             == oldSelf.spec.training.autoRankWeights)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.autoRankWeights may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientAccumulation)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.gradientAccumulation)) && (!(has(self.spec.training) && has(self.spec.training.gradientAccumulation))
@@ -2648,49 +2674,50 @@ spec:
             && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
             == 'InvalidSpec'))
           message: 'training.gradientAccumulation may change only while the job is suspended; set runPolicy.suspend: true
-            and wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            and wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its
+            checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.accumulation may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
             && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.precision may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
             && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
             == oldSelf.spec.training.linearPrecision)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.linearPrecision may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
             && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.learningRate may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
             && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.weightDecay may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
             == oldSelf.spec.training.gradientClipping)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.gradientClipping may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
@@ -2698,56 +2725,56 @@ spec:
             && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
             == 'InvalidSpec'))
           message: 'training.auxLossCoefficient may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
             == oldSelf.spec.training.expertParallel)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.expertParallel may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
             && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.guards may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
-            or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'training.guards may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
             && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
             oldSelf.spec.training.deterministic)) || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state
             == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.deterministic may change only while the job is suspended; set runPolicy.suspend: true and wait
-            for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
             && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
-          message: 'training.eval may change only while the job is suspended; set runPolicy.suspend: true and wait for it,
-            or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+          message: 'training.eval may change only while the job is suspended; set runPolicy.suspend: true and wait for the
+            state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
             && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.profile may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
             && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.trackers may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
             && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
             || (has(oldSelf.status) && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason)
             && oldSelf.status.reason == 'InvalidSpec'))
           message: 'training.deepspeed may change only while the job is suspended; set runPolicy.suspend: true and wait for
-            it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeedConfigMap)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.deepspeedConfigMap)) && (!(has(self.spec.training) && has(self.spec.training.deepspeedConfigMap))
@@ -2755,6 +2782,6 @@ spec:
             && has(oldSelf.status.state) && (oldSelf.status.state == 'Suspended' || has(oldSelf.status.reason) && oldSelf.status.reason
             == 'InvalidSpec'))
           message: 'training.deepspeedConfigMap may change only while the job is suspended; set runPolicy.suspend: true and
-            wait for it, or, when the job is over, delete it and apply it again (it resumes from its checkpoints)'
+            wait for the state Suspended, or, if the job has finished, delete it and apply it again (it resumes from its checkpoints)'
           fieldPath: .spec
 {{- end }}
