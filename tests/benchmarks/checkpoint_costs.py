@@ -72,7 +72,7 @@ def deepspeed_saves_too(folder: Path) -> None:
         begin(self, *arguments)
         for buffer in self._env.memory_tier_dir.glob("buffer-*"):
             with Reservation(buffer, fcntl.LOCK_EX) as reservation:
-                self._copying._mapped.payload(reservation).zero_()
+                self._writer._mapped.payload(reservation).zero_()
 
     def save(self: Any, train: Any, *, final: bool, stopping: bool) -> None:
         ours(self, train, final=final, stopping=stopping)

@@ -23,7 +23,7 @@ ON_HOST = "gloo:"
 """Collectives in which a rank itself waits."""
 BROUGHT = "ciuic_trainer/train/data/remote_files.py"
 """Where a rank waits for a file in S3, which the agent of its pod brings."""
-MEETING = "ciuic_trainer/train/base/device.py", "join"
+MEETING = "ciuic_trainer/train/base/device.py", "join_process_group"
 """Where ranks of the built-in trainer wait for each other before the first collective."""
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 

@@ -149,7 +149,7 @@ def test_it_trains_and_resumes_exactly(
     assert found == found | facts
     assert found["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
     assert (found["kept_gathered"] > 0) == (block is FP16_BLOCK)
-    assert [record["message"].startswith(remark) for record in attempt.records("remark")] == [True] * bool(remark)
+    assert [record["message"].startswith(remark) for record in attempt.records("warning")] == [True] * bool(remark)
     needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
     assert found["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()

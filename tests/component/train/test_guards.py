@@ -111,8 +111,8 @@ def test_a_poisoned_sample_is_skipped_once_and_said(poisoned: Any) -> None:
     _, attempt, samples, received = poisoned
     (record,) = guard_records(attempt)
     assert (record["step"], record["verdict"]) == (BAD_STEP, "LossNotFinite")
-    assert record["blacklisted"] == samples
-    assert record["first_bad"] == POISONED_MODULE
+    assert record["excluded_samples"] == samples
+    assert record["first_nonfinite"] == POISONED_MODULE
     applied = {record["step"]: record["applied"] for record in attempt.records("step")}
     assert [step for step, done in applied.items() if not done] == [BAD_STEP]
     progress = ProgressReader(attempt.envs[0].progress_file).read()
@@ -153,8 +153,8 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
         wanted += [(13, "GradientNotFinite"), (14, "LossSpike"), (15, "GradientNotFinite")]
         assert [(record["step"], record["verdict"]) for record in found] == wanted
         where = f"the gradient of {POISONED_PARAMETER}"
-        assert [record["first_bad"] for record in found] == [where, None, where, None, where]
-        assert {tuple(record["blacklisted"]) for record in found} == {()}
+        assert [record["first_nonfinite"] for record in found] == [where, None, where, None, where]
+        assert {tuple(record["excluded_samples"]) for record in found} == {()}
         rates = {record["step"]: record["learning_rate"] / 6e-3 for record in attempt.records("step")}
         assert [rates[step] for step in (8, 9, 12, 13, 14, 15)] == [1, 0.5, 0.5, 0.5, 0.25, 0.125]
         assert "steps 13 to 15 were bad in a row" in attempt.output(0) and where in attempt.output(1)
@@ -185,7 +185,7 @@ def test_a_loss_that_stays_higher_is_the_models_fault_or_the_datas(
 
 def places(attempt: Attempt) -> list[int]:
     """Of the first sample of each step."""
-    return [int(text) for text in re.findall(r"^PLACE (\d+)$", attempt.output(0), re.MULTILINE)]
+    return [int(text) for text in re.findall(r"^CURSOR (\d+)$", attempt.output(0), re.MULTILINE)]
 
 
 def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(

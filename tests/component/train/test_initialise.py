@@ -35,7 +35,7 @@ def spoil_one_after_the_other() -> None:
         from ciuic_trainer.train.base.errors import TrainerError
 
         for name, spoil, _ in FAULTS:
-            initialise(model, seed, lasting=lasting)
+            initialise(model, seed, fresh=lasting)
             if torch.distributed.get_rank() == 1:
                 spoil(model.get_parameter(name).ds_tensor.data)
             try:

@@ -46,7 +46,7 @@ def test_a_slow_rank_gets_fewer_samples(context: ForkServerContext, data: Path, 
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=slow_down_rank_1)
         assert attempt.wait() == (0, 0), attempt.outputs()
-    shares = [attempt.records("start", rank)[0]["samples_of_ranks"] for rank in (0, 1)]
+    shares = [attempt.records("start", rank)[0]["rank_batch_sizes"] for rank in (0, 1)]
     assert shares[0] == shares[1] == [7, 1]
     stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
     assert stays[Phase.RESTORE][0] == stays[Phase.COMPILE][0] == 1, "it does not train before its first step"

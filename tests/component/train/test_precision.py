@@ -117,7 +117,7 @@ def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path
     plain = losses_of(context, tmp_path / "bf16", fields | {"precision": "bf16"}).losses()
     attempt = losses_of(context, tmp_path / "fp8", fields | {"precision": "fp8"}, partial(with_fp8, print_layers))
     (start,) = attempt.records("start")
-    assert start["precision"] == "bfloat16, fp8" and attempt.records("remark") == []
+    assert start["precision"] == "bfloat16, fp8" and attempt.records("warning") == []
     apart = [abs(loss / plain[step] - 1) for step, loss in attempt.losses().items()]
     assert len(apart) == steps and 0 < max(apart) < NEAR
     (layers,) = printed(attempt, "LAYERS")

@@ -80,7 +80,7 @@ def test_every_step_is_logged_once_and_alike_by_all_ranks(clean: tuple[Job, Atte
 def test_each_step_has_its_planned_rate_times_what_the_controllers_say(clean: tuple[Job, Attempt]) -> None:
     plan, layers = clean[0].training.learning_rate, 3
     warmups = [compute_warmup_steps(plan, band, layers) for band in group_layers(plan, layers)]
-    annealed = {record["step"]: record["factor"] for record in clean[1].records("annealed")}
+    annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
     by_annealing = 1.0
     for record in clean[1].records("step"):
         step, by_accumulation = record["step"], math.sqrt(record["micro_steps"] / 2)
@@ -171,10 +171,10 @@ def test_killed_stopped_and_resumed_it_makes_the_same_losses(
 
     assert min(stopped.losses()) == 11 and min(resumed.losses()) == last + 1
     assert killed.losses() | stopped.losses() | resumed.losses() == clean[1].losses()
-    annealed = {record["step"]: record["factor"] for record in clean[1].records("annealed")}
+    annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
     assert 10 < min(annealed) < last < max(annealed), "else this would show nothing"
     parts = (killed, stopped, resumed)
-    assert annealed == {r["step"]: r["factor"] for part in parts for r in part.records("annealed")}
+    assert annealed == {r["step"]: r["factor"] for part in parts for r in part.records("lr-reduced")}
     assert killed.evaluations() | stopped.evaluations() | resumed.evaluations() == clean[1].evaluations()
     for name in ("parameters.0", "parameters.1", "exp_avg.0", "exp_avg_sq.0", "rng.torch"):
         for rank in (0, 1):

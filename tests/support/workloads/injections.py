@@ -86,7 +86,7 @@ def print_cursors(faults: Mapping[int, str]) -> None:
     original = stepper.run_step
 
     def run_step(self: Any, order: Any, cursor: int, *arguments: Any) -> Any:
-        print(f"\nPLACE {cursor}", flush=True)
+        print(f"\nCURSOR {cursor}", flush=True)
         return original(self, order, cursor, *arguments)
 
     stepper.run_step = run_step
@@ -109,7 +109,7 @@ def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
         importlib.import_module("ciuic_trainer.train.checkpoints.async_writer").SnapshotWriter,
         importlib.import_module("ciuic_trainer.train.step").Stepper,
     )
-    write, run_step = writer.write, stepper.make
+    write, run_step = writer.write, stepper.run_step
 
     def write_or_die(self: Any, pending: Any, current_step: int, *arguments: Any) -> Any:
         if current_step == step and int(os.environ["RANK"]) == rank:
@@ -120,7 +120,7 @@ def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
         with _gradient(self, gradients, rank=None):
             return run_step(self, *arguments)
 
-    writer.write, stepper.make = write_or_die, run_scaled_step
+    writer.write, stepper.run_step = write_or_die, run_scaled_step
 
 
 def print_clipped_norms() -> None:

@@ -142,8 +142,8 @@ class AnomalyMonitor:
             verdict=result.verdict.value,
             loss=result.loss,
             gradient_norm=result.gradient_norm,
-            first_bad=location or None,
-            blacklisted=bad_samples,
+            first_nonfinite=location or None,
+            excluded_samples=bad_samples,
         )
         message = (
             f"Step {step} was skipped on all ranks: {result.verdict}, loss {result.loss:.6g}, gradient norm"
@@ -156,7 +156,7 @@ class AnomalyMonitor:
         self._report(WarningReason.STEP_SKIPPED, f"{message}.")
 
     def _report_lr_change(self, step: int, previous: float, factor: float) -> None:
-        self._log.record("guard-rate", step=step, factor=factor)
+        self._log.record("guard-lr", step=step, factor=factor)
         if factor < previous:
             self._report(
                 WarningReason.LEARNING_RATE_LOWERED,

@@ -299,7 +299,7 @@ class Trainer:
         )
         factor = state.reduce_on_plateau.factor
         if factor != previous_factor:
-            self.log.record("annealed", step=state.step, factor=factor)
+            self.log.record("lr-reduced", step=state.step, factor=factor)
             self.log.info(f"step {state.step}: the loss has plateaued; the learning rate factor is now {factor:.3g}")
 
     def _adjust_accumulation(self) -> None:
@@ -324,7 +324,7 @@ class Trainer:
 
     def _warn(self, reason: str, message: str) -> None:
         self.sender.send(RankWarning(self.env.rank, reason, message))
-        self.log.record("remark", reason=reason, message=message)
+        self.log.record("warning", reason=reason, message=message)
         self.log.info(message)
 
     def _log_memory_estimate(self) -> None:
@@ -347,7 +347,7 @@ class Trainer:
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
             data=self.metadata.data_digest,
-            samples_of_ranks=self.stepper.rank_batch_sizes,
+            rank_batch_sizes=self.stepper.rank_batch_sizes,
             parameters_digest=f"{reduce_digests(compute_state_digests(self.engine), self.device.torch)['parameters']:016x}",
             seconds=round(time.monotonic() - self.start_time, 3),
         )

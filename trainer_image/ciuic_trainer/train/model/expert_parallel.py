@@ -87,12 +87,12 @@ class _Exchange(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, rows: torch.Tensor, sent: list[int], received: list[int], group: Any) -> torch.Tensor:
-        context.way_back = received, sent, group
+        context.reverse_arguments = received, sent, group
         return _exchange(rows, sent, received, group)
 
     @staticmethod
     def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None, None]:
-        return _exchange(gradient, *context.way_back), None, None, None
+        return _exchange(gradient, *context.reverse_arguments), None, None, None
 
 
 def _exchange(rows: torch.Tensor, sent: list[int], received: list[int], group: Any) -> torch.Tensor:

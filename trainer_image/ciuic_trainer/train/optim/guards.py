@@ -141,17 +141,21 @@ def update_guard_state(
     if verdict is Verdict.OVERFLOW:
         return state
     newest = StepStart(completed_steps=step - 1, cursor=cursor, micro_steps=micro_steps)
-    changes: dict[str, object] = {"newest": newest, "previous": state.latest_step}
+    changes: dict[str, object] = {"latest_step": newest, "previous_step": state.latest_step}
     if not bad_samples:
-        changes["damaged_in_a_row"] = state.consecutive_bad_steps + 1 if verdict.suggests_divergence else 0
+        changes["consecutive_bad_steps"] = state.consecutive_bad_steps + 1 if verdict.suggests_divergence else 0
         if not state.consecutive_bad_steps:
             rate = LrReduction(
                 factor=state.lr_factor, changed_at_step=state.lr_changed_at_step, last_bad_step=state.last_bad_step
             )
-            changes |= {"suspect": state.latest_step, "innocent": state.previous_step, "rate_before": rate}
+            changes |= {
+                "suspect_step": state.latest_step,
+                "last_good_step": state.previous_step,
+                "lr_before_bad_steps": rate,
+            }
     if verdict.finite:
         changes["losses"] = (*state.losses, loss)[-config.spike_window_steps :]
-        changes["norms"] = (*state.gradient_norms, norm)[-config.spike_window_steps :]
+        changes["gradient_norms"] = (*state.gradient_norms, norm)[-config.spike_window_steps :]
     bad_ranks = {*bad_samples.values()}
     if len(bad_ranks) == 1:
         (bad_rank,) = bad_ranks
@@ -160,14 +164,14 @@ def update_guard_state(
     else:
         changes |= {"bad_rank": None, "bad_rank_steps": 0}
     if bad_samples:
-        changes["blacklist"] = tuple(sorted({*state.excluded_samples, *bad_samples}))
+        changes["excluded_samples"] = tuple(sorted({*state.excluded_samples, *bad_samples}))
     elif verdict.bad:
         repeated = state.last_bad_step is not None and step - state.last_bad_step <= RECENT_STEPS
         changes["last_bad_step"] = step
         if repeated and state.lr_factor > MIN_LR_FACTOR:
-            changes |= {"rate_factor": state.lr_factor * LR_REDUCTION, "rate_changed_at": step}
+            changes |= {"lr_factor": state.lr_factor * LR_REDUCTION, "lr_changed_at_step": step}
     elif state.lr_factor < 1.0 and step - max(state.last_bad_step or 0, state.lr_changed_at_step) >= RECENT_STEPS:
-        changes |= {"rate_factor": state.lr_factor / LR_REDUCTION, "rate_changed_at": step}
+        changes |= {"lr_factor": state.lr_factor / LR_REDUCTION, "lr_changed_at_step": step}
     return msgspec.structs.replace(state, **changes)
 
 
