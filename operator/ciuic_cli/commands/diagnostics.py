@@ -224,7 +224,7 @@ def _pod(slot: Json) -> Text | None:
 
 
 def _gpu(fault: Json) -> str:
-    if fault.get("silent"):
+    if fault.get("unresponsive"):
         return "the driver of its GPUs did not answer"
     wanted = REQUIRED_REMEDIES.get(fault["recovery"], Remedy.RESET)
     why = f"XID {fault['xid']}" if fault["xid"] else f"its driver wants somebody to {wanted}"

@@ -142,9 +142,7 @@ async def offered(
 
     def over() -> bool:
         keeper.offered(0, listener, msgspec.json.encode((checkpoint,)))
-        return checkpoint in keeper.replica_checkpoints() or any(
-            f"{checkpoint} is not copied" in line for line in caplog.messages
-        )
+        return checkpoint in keeper.kept() or any(f"{checkpoint} is not copied" in line for line in caplog.messages)
 
     await eventually(f"{checkpoint} is copied, or is not to be had", over)
 
@@ -174,7 +172,7 @@ async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, ca
             tier.prepare(len(shard), len(ranks))
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
         await offered(keeper, listening.listener, checkpoint, caplog)
-        assert keeper.replica_checkpoints() == (CheckpointId(1, 1),)
+        assert keeper.kept() == (CheckpointId(1, 1),)
     await listening.stop()
 
 

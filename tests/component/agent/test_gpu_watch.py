@@ -98,7 +98,7 @@ async def test_it_stands_in_the_evidence_of_a_failure(
     file = agent.scratch / "evidence" / "a1-0.json"
     await eventually("it is written", file.exists)
     kept = json.loads(file.read_text())
-    assert kept["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "silent": False}
+    assert kept["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}
     assert kept["gpu_use"] == [
         {"used_bytes": 3 << 30, "total_bytes": 80 << 30, "busy_percent": 97, "uncorrected_errors": 2}
     ]

@@ -17,7 +17,7 @@ from ciuic_cli import __main__ as main
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
 from tests.support import ROOT
-from tests.unit.cli.recordings import load
+from tests.unit.cli.recordings import load, update_status
 
 
 class Api:
@@ -58,7 +58,7 @@ PODS = "/api/v1/namespaces/x/pods"
 def answers(name: str, **status: Any) -> dict[str, tuple[int, Any]]:
     found = load(name)
     job = copy.deepcopy(found["job"])
-    job["status"].update(status)
+    update_status(job, **status)
     return {
         f"GET {TINY}": (200, job),
         f"GET {JOBS}/namespaces/x/deepseekjobs": (200, {"items": [job]}),

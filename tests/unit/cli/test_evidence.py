@@ -74,7 +74,9 @@ def test_equal_stacks_stand_in_one_and_the_odd_one_comes_first() -> None:
     assert "slot 3: GPU 1: XID 95, GPU 2: its driver wants somebody to reboot the node" in shown([sick])
     used = [{"used_bytes": gib << 30, "total_bytes": 80 << 30, "busy_percent": 9 * gib} for gib in (3, 11)]
     assert "slot 3: its GPUs used 3.0-11.0 of 80.0 GiB and were 27-99% busy" in shown([{"slot": 3, "gpu_use": used}])
-    assert "slot 3: the driver of its GPUs did not answer" in shown([{"slot": 3, "gpus": [{"gpu": 0, "silent": True}]}])
+    assert "slot 3: the driver of its GPUs did not answer" in shown(
+        [{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}]
+    )
     many = shown([{"slot": n, "ranks": [], "pod": {"/proc/loadavg": "1.0 "}} for n in range(20)])
     assert "slot 15: " in many and many.endswith("and 4 more pods")
 

@@ -8,7 +8,7 @@ import pytest
 from ciuic_api.status.job import RECENT_FAILURES
 from ciuic_cli.common.console import console
 from ciuic_cli.views.history import ettr, history_view, totals
-from tests.unit.cli.recordings import NAMES, load, recorded
+from tests.unit.cli.recordings import NAMES, load, recorded, update_status
 from tests.unit.cli.test_view import shown
 
 STAGES = {"detect": 500, "decide": 0, "kill": 1040, "pods": 0, "restore": 250, "start": 4000, "firstStep": 2000}
@@ -45,7 +45,7 @@ UNDER_WAY = {
 
 def lines(width: int = 120, **status: Any) -> list[str]:
     job = copy.deepcopy(load("complete")["job"])
-    job["status"].update({"attempt": 3, "state": "Restarting"} | status)
+    update_status(job, **({"attempt": 3, "state": "Restarting"} | status))
     screen = console(width=width, color_system=None)
     with screen.capture() as capture:
         screen.print(history_view(job), crop=False)
