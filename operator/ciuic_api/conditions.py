@@ -1,4 +1,4 @@
-"""The kinds of condition in a job's status, with what True and False mean. Used by the operator, the tool and the docs."""
+"""The condition types in a job's status, with their descriptions."""
 
 import enum
 
@@ -12,37 +12,53 @@ class ConditionKind(enum.StrEnum):
 
     meaning: str
 
-    SPEC_VALID = "SpecValid", "The spec can be run as it is."
-    RUNNING = "Running", "Every rank trains."
-    RESTARTING = "Restarting", "Something failed, and another attempt is under way."
-    SUSPENDED = "Suspended", "runPolicy.suspend is obeyed: no pod is left."
-    COMPLETE = "Complete", "All ranks ended well, and the last checkpoint is in S3."
-    FAILED = "Failed", "The job has ended and is not restarted."
-    PODS_READY = "PodsReady", "AgentsConnected: the agent of every slot is connected. AgentsMissing: not of every slot."
+    SPEC_VALID = "SpecValid", "The spec passed validation."
+    RUNNING = "Running", "All ranks are training."
+    RESTARTING = "Restarting", "The job is starting a new attempt after a failure."
+    SUSPENDED = "Suspended", "The job is suspended, and all of its pods have been deleted."
+    COMPLETE = "Complete", "All ranks exited successfully, and the final checkpoint is in S3."
+    FAILED = "Failed", "The job has failed and will not be restarted."
+    PODS_READY = (
+        "PodsReady",
+        "The agents of all rank pods are connected. The reason is AgentsConnected or AgentsMissing.",
+    )
     CHECKPOINT_STALE = (
         "CheckpointStale",
-        "UploadsFailing: S3 has refused or not answered for a minute; training goes on. UploadsSlow: an upload takes longer than"
-        " the steps from one checkpoint to the next. UploadsHealthy: neither.",
+        "Checkpoint uploads have been failing for a minute (UploadsFailing) or take longer than the checkpoint"
+        " interval (UploadsSlow). Training continues. When the condition is False, the reason is UploadsHealthy.",
     )
-    STALLED = "Stalled", "Stalled: no rank moves, and it is not sure yet that they hang. Moving: they move."
+    STALLED = (
+        "Stalled",
+        "No rank is making progress, but a hang is not confirmed yet. When the condition is False, the reason is"
+        " Progressing.",
+    )
     LOG_RULE_TRIGGERED = (
         "LogRuleTriggered",
-        "A line of a rank, or its absence, is one that watchdog.logRules wants told.",
+        "A rule in watchdog.logRules matched a log line, or an expected line did not appear.",
     )
-    GPU_FAULT = "GpuFault", "NVIDIA's driver wants a GPU of a pod reset, or its node rebooted, or does not answer."
-    SLOW_RANK = "SlowRank", "One rank works slower than its peers, and all wait for it. Nothing is restarted for that."
-    RESOURCE_PRESSURE = "ResourcePressure", "A pod is about to run out of memory or disk."
-    STEPS_SKIPPED = "StepsSkipped", "Of the last 128 steps one was skipped, or lowered the learning rate."
-    PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job trains in another precision than it was asked to."
-    SPEC_IGNORED = "SpecIgnored", "A part of the spec, or an annotation, is not followed; the message says why."
+    GPU_FAULT = "GpuFault", "The NVIDIA driver requires a GPU reset or node reboot, or is unresponsive."
+    SLOW_RANK = "SlowRank", "One rank (a straggler) is delaying the others. Stragglers are reported but not replaced."
+    RESOURCE_PRESSURE = "ResourcePressure", "A pod is running out of memory or disk space."
+    STEPS_SKIPPED = (
+        "StepsSkipped",
+        "Within the last 128 steps, the trainer skipped a step or lowered the learning rate.",
+    )
+    PRECISION_UNAVAILABLE = "PrecisionUnavailable", "The job is training in a different precision than requested."
+    SPEC_IGNORED = "SpecIgnored", "Part of the spec or an annotation is not applied. The message explains why."
     UNKNOWN_RECEIVER = "UnknownReceiver", "spec.alerts names a receiver that this namespace cannot use."
-    SPARE_NOT_READY = "SpareNotReady", "There are fewer spare pods than watchdog.spares wants, and somebody has to act."
+    SPARE_NOT_READY = (
+        "SpareNotReady",
+        "Fewer spare pods are ready than watchdog.spares requests, and user action is needed.",
+    )
     AGENT_UNREACHABLE = (
         "AgentUnreachable",
-        "Ranks run, and the operator has not heard an agent for a minute: nobody would see a hang.",
+        "An agent has sent no heartbeat for a minute while ranks are running, so hangs cannot be detected.",
     )
-    NETWORK_PARTITION = "NetworkPartition", "Two pods that the operator hears have not reached each other for a minute."
-    OPERATOR_MISMATCH = "OperatorMismatch", "The pods look for another installation of the operator."
+    NETWORK_PARTITION = (
+        "NetworkPartition",
+        "Two pods can reach the operator but have not reached each other for a minute.",
+    )
+    OPERATOR_MISMATCH = "OperatorMismatch", "The pods connect to another installation of the operator."
 
 
 class UploadHealth(enum.StrEnum):
@@ -69,4 +85,4 @@ WARNINGS = (
     ConditionKind.STEPS_SKIPPED,
     ConditionKind.UNKNOWN_RECEIVER,
 )
-"""True when something is wrong beside the job's state. Shown by `kubectl deepseek status`."""
+"""These conditions are True when a job has a problem that its state does not show."""

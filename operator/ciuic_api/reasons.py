@@ -1,4 +1,4 @@
-"""Every reason the operator gives, with what it means and what to do. The same word is in status, events, metrics, logs."""
+"""The machine-readable reasons used in job statuses, events, metrics and logs, with their descriptions."""
 
 import enum
 import functools
@@ -14,197 +14,204 @@ class Reason(enum.StrEnum):
     meaning: str
 
     @staticmethod
-    @functools.lru_cache  # a pass of the planner asks ten times
+    @functools.lru_cache  # The planner calls this many times per reconcile.
     def parse(text: str) -> "Reason":
         """Return the reason with this name, or UNKNOWN if another operator version wrote it."""
         return next((reason for reason in Reason if reason == text), Reason.UNKNOWN)
 
-    INVALID_SPEC = "InvalidSpec", "The spec cannot be run as it is; the message names the field and the remedy."
+    INVALID_SPEC = "InvalidSpec", "The spec is invalid. The message names the field and how to correct it."
     UNKNOWN_RECEIVER = (
         "UnknownReceiver",
         "spec.alerts names a receiver that does not exist or is restricted to other namespaces.",
     )
     SPEC_IGNORED = (
         "SpecIgnored",
-        "Something in the spec or an annotation of a job that runs can not be used, or not yet; it goes on without it, and the"
-        " message says what to do.",
+        "Part of the spec or an annotation cannot be applied to the running job. The job continues without it.",
     )
     OPERATOR_MISMATCH = (
         "OperatorMismatch",
-        "The pods were started by another installation of the operator and look for its address; they train on, and"
-        " nothing that happens in them is seen. Suspend and resume the job to move it to this one.",
+        "The pods connect to another installation of the operator, so this one cannot detect their failures."
+        " Suspend and resume the job to move it to this installation.",
     )
     RESOURCE_PRESSURE = (
         "ResourcePressure",
-        "A pod is about to run out of memory or disk; the message says of which, how much is left, and what to do.",
+        "A pod is running out of memory or disk space. The message shows how much is left and what to do.",
     )
     CREATING_PODS = "CreatingPods", "Rank pods are being created."
-    SPARE_PROMOTED = "SparePromoted", "A spare pod takes the slot of a lost one; a new spare is made when ranks run."
+    SPARE_PROMOTED = (
+        "SparePromoted",
+        "A spare pod is replacing a lost pod. A new spare is created once the ranks are running.",
+    )
     SPARE_NOT_READY = (
         "SpareNotReady",
-        "A spare pod can not be created, placed or used, and the job trains without it; the message says why.",
+        "A spare pod cannot be created, scheduled or used. Training continues without it.",
     )
-    WAITING_FOR_PODS = (
-        "WaitingForPods",
-        "Rank pods are scheduled, pulled or started; the message says what the slowest waits for.",
-    )
+    WAITING_FOR_PODS = "WaitingForPods", "Rank pods are being scheduled, pulling their image or starting."
     WAITING_FOR_OLD_PODS = (
         "WaitingForOldPods",
-        "A pod of a deleted job of the same name still ends; its name is needed.",
+        "A pod of a deleted job with the same name is still terminating and blocks the pod name.",
     )
-    UNSCHEDULABLE = "Unschedulable", "A rank pod fits on no node; the scheduler's words are in the message."
-    IMAGE_UNAVAILABLE = "ImageUnavailable", "The image of a rank pod cannot be pulled; check spec.image."
+    UNSCHEDULABLE = "Unschedulable", "A rank pod cannot be scheduled on any node. The message quotes the scheduler."
+    IMAGE_UNAVAILABLE = "ImageUnavailable", "The image of a rank pod cannot be pulled. Check spec.image."
     POD_CONFIG_ERROR = (
         "PodConfigError",
-        "A rank pod is refused (quota, policy) or refers to something missing, mostly a Secret; see the message.",
+        "A rank pod was rejected by a quota or admission policy, or refers to a missing object such as a Secret.",
     )
-    WAITING_FOR_AGENTS = "WaitingForAgents", "Pods run, their agents have not connected yet."
+    WAITING_FOR_AGENTS = (
+        "WaitingForAgents",
+        "The pods are running, but their agents have not connected to the operator yet.",
+    )
     AGENT_UNREACHABLE = (
         "AgentUnreachable",
-        "A pod runs, and the operator has not heard its agent for a minute: look for what keeps the two apart, as a"
-        " NetworkPolicy. While ranks run nothing is restarted for it, and nobody would see a hang. When they have to start, the"
-        " pod is replaced, where it was heard before and most others are.",
+        "The agent of a running pod has sent no heartbeat for a minute. Check the network and NetworkPolicies."
+        " Running ranks are not restarted, but hangs cannot be detected. If the pod blocks a restart, it is"
+        " replaced, provided that it was connected before and most other pods are connected.",
     )
     PREFLIGHT_FAILED = (
         "PreflightFailed",
-        "A check in a pod failed before training; the message says what to change. Where the job has run before, the pod goes"
-        " to another node when one is free.",
+        "A preflight check failed in a pod. If the job has run before, the pod moves to another node when one is"
+        " available.",
     )
-    WAITING_FOR_STORE = "WaitingForStore", "The checkpoint store does not answer and the job needs it to go on."
+    WAITING_FOR_STORE = "WaitingForStore", "The job cannot continue because the checkpoint store is not responding."
     WAITING_FOR_CHECKPOINT = (
         "WaitingForCheckpoint",
-        "A pod has not got its part of the checkpoint for a minute, and no rank trains; the message says why.",
+        "Training cannot start because a pod has been waiting for its checkpoint shards for over a minute.",
     )
-    STORE_REFUSED = "StoreRefused", "The checkpoint store refuses: credentials, bucket or conditional writes."
-    RUN_OWNED = "RunOwned", "Another living job trains the same run; choose another checkpoint.run."
+    STORE_REFUSED = (
+        "StoreRefused",
+        "The checkpoint store rejected a request. Check the credentials, the bucket and support for conditional"
+        " writes.",
+    )
+    RUN_OWNED = "RunOwned", "Another active job is using the same run. Choose another checkpoint.run."
     RUN_OWNED_BY_OTHER_CLUSTER = (
         "RunOwnedByOtherCluster",
-        "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set the"
-        " annotation ciuic.io/take-over-run to its UID.",
+        "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set"
+        " the annotation ciuic.io/take-over-run to its UID.",
     )
     RUN_HAS_CHECKPOINTS = (
         "RunHasCheckpoints",
-        "resume is Never and the run has checkpoints; choose another checkpoint.run.",
+        "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run.",
     )
     CHECKPOINT_INCOMPATIBLE = (
         "CheckpointIncompatible",
-        "The run's checkpoints are of another model, data or seed; the message names what differs. Choose another"
-        " checkpoint.run.",
+        "The run's checkpoints were written with a different model, dataset or seed. Choose another checkpoint.run.",
     )
     MEMORY_TIER_TOO_SMALL = (
         "MemoryTierTooSmall",
-        "The memory tier does not hold the shards; raise checkpoint.memory.sizeLimit.",
+        "The checkpoint shards do not fit in the memory tier. Increase checkpoint.memory.sizeLimit.",
     )
-    QUIESCING = "Quiescing", "Ranks of the attempt before are being ended everywhere."
+    QUIESCING = "Quiescing", "The ranks of the previous attempt are being stopped in all pods."
     SAVING_CHECKPOINT = (
         "SavingCheckpoint",
-        "A pod has to go before ranks start anew, and the newest checkpoint is in the pods' memory alone: it is uploaded first.",
+        "The latest checkpoint exists only in memory and is being uploaded before a pod is replaced.",
     )
     SELECTING_CHECKPOINT = (
         "SelectingCheckpoint",
-        "All pods are ready; the point to go on from is chosen and written down.",
+        "All pods are ready, and the operator is selecting the checkpoint to resume from.",
     )
-    RESTORING = "Restoring", "Ranks start from a checkpoint."
-    FIRST_START = "FirstStart", "Ranks start at step 0: the run is new."
-    NO_CHECKPOINT_YET = "NoCheckpointYet", "A failure came before the first checkpoint: the job starts at step 0 again."
-    SCRIPT_STARTED = "ScriptStarted", "The command is started; what it goes on from is its own affair."
-    TRAINING = "Training", "All ranks train."
-    RESTART_REQUESTED = "RestartRequested", "Somebody asked for a restart: `kubectl deepseek restart`."
-    RANK_FAILED = "RankFailed", "A training process ended with an error."
+    RESTORING = "Restoring", "The ranks are restoring a checkpoint."
+    FIRST_START = "FirstStart", "The run is new, so training starts at step 0."
+    NO_CHECKPOINT_YET = (
+        "NoCheckpointYet",
+        "A failure occurred before the first checkpoint, so training restarts at step 0.",
+    )
+    SCRIPT_STARTED = "ScriptStarted", "The custom script has started. It is responsible for restoring its own state."
+    TRAINING = "Training", "All ranks are training."
+    RESTART_REQUESTED = "RestartRequested", "A user requested a restart with `kubectl deepseek restart`."
+    RANK_FAILED = "RankFailed", "A training process exited with an error."
     LOG_RULE_TRIGGERED = (
         "LogRuleTriggered",
-        "A line of a rank, or that none came, is a fault by watchdog.logRules; the message names the rule.",
+        "A rule in watchdog.logRules matched a log line, or an expected line did not appear. The message names the"
+        " rule.",
     )
     SLOW_RANK = (
         "SlowRank",
-        "One rank has worked slower than its peers for a minute, and all wait for it; the message says where it runs.",
+        "One rank (a straggler) has been slower than the others for a minute and is delaying all of them.",
     )
     GPU_FAULT = (
         "GpuFault",
-        "NVIDIA's driver says that a GPU must be reset or its node rebooted, or does not answer while no rank moves; the"
-        " message says which. Pods leave the node when another one is free; else the job waits until the GPU is well.",
+        "The NVIDIA driver requires a GPU reset or node reboot, or is unresponsive while training is stalled. Pods"
+        " move to another node if one is available. Otherwise, the job waits until the GPU is healthy.",
     )
     RANK_KILLED = "RankKilled", "A training process was killed by a signal."
-    RANK_STOPPED = "RankStopped", "Training processes were asked to stop by a signal that the operator did not send."
-    AGENT_RESTARTED = "AgentRestarted", "The container of a pod was restarted and its ranks with it."
-    RESTORE_FAILED = "RestoreFailed", "A checkpoint could not be restored; the one before is tried."
+    RANK_STOPPED = "RankStopped", "Training processes were stopped by a signal that the operator did not send."
+    AGENT_RESTARTED = "AgentRestarted", "A pod's container restarted, which terminated its ranks."
+    RESTORE_FAILED = "RestoreFailed", "A checkpoint could not be restored. The job falls back to the previous one."
     ROLLED_BACK = (
         "RolledBack",
-        "The model's numbers went wrong: the job goes on from an older checkpoint, without the samples since then and with"
-        " half the learning rate. Where it happens again, lower training.learningRate.peak.",
+        "Training diverged. The job rolls back to an older checkpoint, skips the samples since then and halves the"
+        " learning rate. If this recurs, lower training.learningRate.peak.",
     )
-    DIVERGED = (
-        "Diverged",
-        "The model's numbers went wrong, and going back did not help or would not; the message says what to look at.",
-    )
+    DIVERGED = "Diverged", "Training diverged, and a rollback did not or cannot fix it. The message says what to check."
     STEPS_SKIPPED = (
         "StepsSkipped",
-        "The guards skipped a step or lowered the learning rate of late; training goes on. See docs/training.md.",
+        "The trainer recently skipped an anomalous step or lowered the learning rate. Training continues. See"
+        " docs/training.md.",
     )
     PRECISION_UNAVAILABLE = (
         "PrecisionUnavailable",
-        "The devices do not have the precision that was asked for; the message says what the job trains in instead.",
+        "The devices do not support the requested precision. The message names the precision used instead.",
     )
     CHECKPOINT_INCOMPLETE = (
         "CheckpointIncomplete",
-        "All ranks ended well, and the last checkpoint did not get into S3 whole: the last steps are made again.",
+        "All ranks exited successfully, but the final checkpoint was not fully uploaded. The last steps are repeated.",
     )
     DRAINING = (
         "Draining",
-        "A pod has to go, because of its node or by request: all ranks write a last checkpoint, then the job goes on from"
-        " there.",
+        "A pod must leave its node, because the node is terminating or on request. All ranks write a checkpoint,"
+        " and the job resumes from it.",
     )
     POD_DELETED = "PodDeleted", "A rank pod was deleted."
     POD_EVICTED = "PodEvicted", "A rank pod was evicted or preempted."
     STORAGE_EXCEEDED = (
         "StorageExceeded",
-        "A rank pod wrote more to its node's disk than it may, and was evicted for it; the message says what to raise.",
+        "A rank pod was evicted for exceeding its ephemeral storage limit. The message names the limit to increase.",
     )
-    POD_FAILED = "PodFailed", "A rank pod ended, or its node did not take it."
-    NODE_LOST = "NodeLost", "The node of a rank pod does not answer any more."
+    POD_FAILED = "PodFailed", "A rank pod terminated or was rejected by its node."
+    NODE_LOST = "NodeLost", "The node of a rank pod is unreachable."
     POD_LOST = (
         "PodLost",
-        "Neither the operator nor the neighbouring pods have heard a rank pod for 10 s; it is replaced.",
+        "Neither the operator nor peer pods have had a heartbeat from a rank pod for 10 seconds. The pod is replaced.",
     )
     NETWORK_PARTITION = (
         "NetworkPartition",
-        "Pods that the operator hears do not reach each other, which a condition says after a minute. When no rank moves all are"
-        " restarted, and where one pod alone is cut off, it goes to another node when one is free.",
+        "Pods can reach the operator but not each other. If training stalls, all ranks are restarted. A single"
+        " isolated pod moves to another node when one is available.",
     )
     CORRELATED_FAILURE = (
         "CorrelatedFailure",
-        "Correlated failure: many jobs in the namespace, or several nodes of this job, failed together. The job restarts"
-        " after a backoff and no node is excluded. `kubectl deepseek restart` skips the backoff.",
+        "Many jobs in the namespace, or several nodes of this job, failed together. The job restarts after a"
+        " backoff and no node is excluded. `kubectl deepseek restart` skips the backoff.",
     )
     STALLED = (
         "Stalled",
-        "Ranks live and none moves; their stacks are being looked at, or name nobody yet. Nothing has been restarted.",
+        "The ranks are running but making no progress. A hang is not confirmed yet, so nothing has been restarted.",
     )
-    HANG = (
-        "Hang",
-        "Ranks lived and none moved for longer than their phase allows; see lastFailure and its evidence.",
-    )
+    HANG = "Hang", "No rank made progress within the timeout of its phase. See status.lastFailure and its diagnostics."
     WATCHDOG_OFF = (
         "WatchdogOff",
-        "The watchdog is off: nothing is restarted. Turn it on with the label ciuic.io/watchdog.",
+        "The job is not restarted because the watchdog is disabled. Enable it with the label ciuic.io/watchdog.",
     )
-    RESTART_LIMIT_EXCEEDED = "RestartLimitExceeded", "More restarts than watchdog.restarts allows."
-    CRASH_LOOP = "CrashLoop", "The same failure three times without progress; see lastFailure and the pods' logs."
+    RESTART_LIMIT_EXCEEDED = "RestartLimitExceeded", "The job needed more restarts than watchdog.restarts allows."
+    CRASH_LOOP = (
+        "CrashLoop",
+        "The same failure occurred three times without progress. See status.lastFailure and the pod logs.",
+    )
     CHECKPOINTS_LOST = (
         "CheckpointsLost",
-        "A checkpoint was committed and is gone; the job never starts at step 0 by itself.",
+        "The job's committed checkpoints are no longer available. It does not restart from step 0 automatically.",
     )
     STARTUP_DEADLINE_EXCEEDED = (
         "StartupDeadlineExceeded",
         "The pods were not ready within runPolicy.startupDeadlineSeconds.",
     )
     DEADLINE_EXCEEDED = "DeadlineExceeded", "The job took longer than runPolicy.activeDeadlineSeconds."
-    SUSPENDING = "Suspending", "A last checkpoint is written and uploaded, then the pods go."
-    SUSPENDED = "Suspended", "Set runPolicy.suspend to false to go on."
-    RESUMED = "Resumed", "The job goes on after a suspension."
+    SUSPENDING = "Suspending", "A final checkpoint is being written and uploaded before the pods are deleted."
+    SUSPENDED = "Suspended", "The job is suspended. Set runPolicy.suspend to false to resume it."
+    RESUMED = "Resumed", "The job is resuming after a suspension."
     UNKNOWN = "Unknown", "The status has a reason that this operator version does not recognize; see the message."
-    COMPLETED = "Completed", "All ranks ended well and the last checkpoint is safe."
+    COMPLETED = "Completed", "All ranks exited successfully, and the final checkpoint is saved."
 
 
 HARDWARE_REASONS = frozenset({Reason.GPU_FAULT})
-"""Restarts for these are counted as such."""
+"""Restarts with these reasons are counted as hardware restarts."""

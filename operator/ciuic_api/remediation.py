@@ -1,4 +1,4 @@
-"""What to type next, for each reason that wants somebody to do something. Pure; shown by `status` and in alerts."""
+"""Suggested kubectl commands for the status reasons that require user action."""
 
 from typing import NamedTuple
 
@@ -9,10 +9,10 @@ from .reasons import Reason
 class Remediation(NamedTuple):
     command: str
     prerequisite: str = ""
-    """What has to be done before the command, which no command can do."""
+    """A manual step that the user must complete before running the command."""
 
     def with_options(self, options: str) -> "Remediation":
-        """Of kubectl: behind, as a plugin takes none before its name."""
+        """Append kubectl options to each command. They go last because kubectl accepts none before a plugin's name."""
         return Remediation(" && ".join(f"{part}{options}" for part in self.command.split(" && ")), self.prerequisite)
 
     def __str__(self) -> str:
@@ -30,7 +30,7 @@ _RECREATE = "kubectl {n}delete dsj {job} && kubectl {n}apply -f FILE"
 _SUSPEND = "kubectl deepseek suspend {job} {n}"
 
 REMEDIATIONS: dict[Reason, Remediation] = {
-    Reason.INVALID_SPEC: Remediation(_RECREATE, "change the field"),
+    Reason.INVALID_SPEC: Remediation(_RECREATE, "correct the field"),
     Reason.UNKNOWN_RECEIVER: Remediation("kubectl {n}edit dsj {job}"),
     Reason.SPEC_IGNORED: Remediation("kubectl {n}edit dsj {job}"),
     Reason.OPERATOR_MISMATCH: Remediation(_SUSPEND),
@@ -66,12 +66,12 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.SLOW_RANK: Remediation("kubectl deepseek avoid-node {job} {node} {n}"),
     Reason.GPU_FAULT: Remediation(_NODE),
     Reason.HANG: Remediation(_DIAGNOSTICS),
-    Reason.WATCHDOG_OFF: Remediation(_RECREATE, 'add the label {watchdog}: "true" to the file'),
+    Reason.WATCHDOG_OFF: Remediation(_RECREATE, 'add the label {watchdog}: "true" to the manifest'),
     Reason.RESTART_LIMIT_EXCEEDED: Remediation(_FAILED_LOG),
     Reason.CRASH_LOOP: Remediation(_FAILED_LOG),
     Reason.DIVERGED: Remediation(_RECREATE, "lower spec.training.learningRate.peak, or correct the data"),
     Reason.CHECKPOINTS_LOST: Remediation(
-        _RECREATE, "bring the store back, or choose another spec.checkpoint.run to start anew"
+        _RECREATE, "restore the checkpoints in S3, or choose another spec.checkpoint.run to start from step 0"
     ),
     Reason.STARTUP_DEADLINE_EXCEEDED: Remediation(_EVENTS),
     Reason.DEADLINE_EXCEEDED: Remediation(_RECREATE, "raise spec.runPolicy.activeDeadlineSeconds"),
@@ -79,20 +79,20 @@ REMEDIATIONS: dict[Reason, Remediation] = {
 }
 
 NO_ACTION_NEEDED = frozenset(Reason) - frozenset(REMEDIATIONS)
-"""Nothing to do but to wait."""
+"""These status reasons require no user action."""
 
 
 def find_remediation(
     reason: str, namespace: str, job: str, node: str | None = None, rank: int | None = None
 ) -> Remediation | None:
-    """None when waiting is all there is to do."""
+    """Return the suggested command for a job with this status reason, or None if no action is needed."""
     step = next((step for known, step in REMEDIATIONS.items() if known == reason), None)
     if step is None:
         return None
-    if "{node}" in step.command and node is None:  # it is of several, or an older operator did not say which
+    if "{node}" in step.command and node is None:  # The problem is not attributed to a single node.
         step = Remediation(_PODS)
     names = {
-        "n": f"-n {namespace} ",  # also of the default one, which need not be that of whoever reads it
+        "n": f"-n {namespace} ",  # Always explicit, because the reader's current namespace may differ.
         "job": job,
         "label": LABEL_JOB,
         "watchdog": LABEL_WATCHDOG,

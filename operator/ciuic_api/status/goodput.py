@@ -1,7 +1,4 @@
-"""What a job's time went into, as `.status` keeps it: the account behind ETTR, and the stages of each recovery.
-
-All in whole milliseconds: a custom resource has no floats.
-"""
+"""Status models for goodput accounting and recovery timing. All durations are integer milliseconds."""
 
 from typing import Annotated
 
@@ -10,48 +7,52 @@ from pydantic import Field
 from ciuic_api.schema import Schema
 
 STAGES = ("detect", "decide", "kill", "pods", "restore", "start", "first_step")
-"""Of a recovery, in their order; each begins where the one before it ends."""
+"""A recovery passes through these stages in order. Each stage starts when the previous one ends."""
 
 
 class Stages(Schema):
-    """Milliseconds of each stage of a recovery, as far as it has come; one too short to be seen is 0."""
+    """The duration of each completed recovery stage in milliseconds. A stage too short to measure is 0."""
 
     detect: int = 0
-    """From the failure until the operator could know of it. What only Kubernetes says of a pod or node happened when it said so."""
+    """Time from the failure until the operator could detect it. Pod and node failures are dated by when Kubernetes
+    reported them.
+    """
     decide: int = 0
-    """Until the restart was decided: of ranks that do not move, the time in which their stacks were collected and judged."""
+    """Time until the operator decided to restart. For a hang, this includes collecting and analyzing stack traces."""
     kill: int | None = None
-    """Until no rank of the failed attempt ran in any pod that was left."""
+    """Time until all ranks of the failed attempt had exited in the remaining pods."""
     pods: int | None = None
-    """Until every slot had a pod whose agent was ready, the checkpoint was chosen, and the ranks were let go."""
+    """Time until all pods were ready, a checkpoint was selected, and the agents were instructed to start the ranks."""
     restore: int | None = None
-    """Until every pod had its shards of the checkpoint and launched its ranks."""
+    """Time until every pod had fetched its checkpoint shards and launched its ranks."""
     start: int | None = None
-    """Until every rank had started, met the others and loaded its shard."""
+    """Time until every rank had completed the rendezvous and loaded its checkpoint shard."""
     first_step: int | None = None
-    """Until a step was completed."""
+    """Time until the first training step after the restart completed."""
 
 
 class ProgressMark(Schema):
-    """One moment at which a step of the lineage was seen completed."""
+    """A sample of the job's elapsed and productive time, taken when a training step completed."""
 
     step: int
     elapsed_milliseconds: int
-    """Milliseconds since the account began, those in which the job was suspended left out."""
+    """Time since the ranks first started, excluding suspensions."""
     productive_milliseconds: int
-    """Milliseconds until then that went into steps of the lineage."""
+    """The part of the elapsed time that was spent on steps that were not lost."""
 
 
 class Goodput(Schema):
-    """Where the job's time went since its ranks were let go for the first time. What was rolled back is taken out again."""
+    """The job's productive time since its ranks first started. Time spent on lost steps is subtracted."""
 
     since: str
-    """RFC 3339, with milliseconds."""
+    """When the ranks first started, in RFC 3339 format with milliseconds."""
     suspended_milliseconds: int = 0
-    """Milliseconds of all suspensions that are over."""
+    """The total duration of the job's past suspensions."""
     suspended_since: str | None = None
-    """RFC 3339, with milliseconds; while it is set, the account stands still."""
+    """When the current suspension began, in RFC 3339 format with milliseconds. Accounting is paused while it is set."""
     attempt: int = 0
-    """The attempt that completed the newest step; while it trains, the time between its steps is kept."""
+    """The attempt that completed the latest step. The time between its steps counts as productive."""
     marks: Annotated[tuple[ProgressMark, ...], Field(min_length=1, max_length=24)]
-    """The first two, two for each ten minutes of the last hour, and the newest ones; what lies between is taken from a line."""
+    """Progress samples: the first two, two per 10 minutes of the last hour, and the latest ones. Values between samples
+    are interpolated linearly.
+    """

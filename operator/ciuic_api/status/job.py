@@ -1,4 +1,4 @@
-"""`DeepSeekJob.status`: what the operator persists. Together with pods, agents' reports and S3 it is all the state there is."""
+"""The model of `DeepSeekJob.status`, where the operator persists its state for a job."""
 
 import enum
 from typing import Annotated, Any
@@ -15,10 +15,10 @@ from .goodput import Goodput, Stages
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED, MAX_SKIPS = 16, 8, 8, 8
 MAX_EXCLUDED_NODES, MAX_TERMINATING_NODES = 8, 24
-"""Entries of the status' lists: the API server refuses a whole status for one too many."""
+"""These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
 MAX_FINDINGS = 4
 MAX_FAILURE_HISTORY = 20
-"""Room for the LEDGER_KEPT newest failures and for the older ones that limits still depend on."""
+"""The failure history holds the RECENT_FAILURES newest failures plus older ones that still count toward a limit."""
 MESSAGE_MAX, FINGERPRINT_MAX = 2048, 200
 
 DiagnosticsURI = Annotated[str | None, Field(alias="diagnosticsURI"), Truncated(1280)]
@@ -26,9 +26,9 @@ DiagnosticsURI = Annotated[str | None, Field(alias="diagnosticsURI"), Truncated(
 
 class State(enum.StrEnum):
     PENDING = "Pending"
-    """Pods are being created, scheduled, pulled, or checked."""
+    """Pods are being created or scheduled, are pulling their image, or are running preflight checks."""
     STARTING = "Starting"
-    """The first attempt's ranks start."""
+    """The ranks of the first attempt are starting."""
     RUNNING = "Running"
     RESTARTING = "Restarting"
     SUSPENDING = "Suspending"
@@ -39,7 +39,7 @@ class State(enum.StrEnum):
 
 TERMINAL = frozenset({State.COMPLETE, State.FAILED})
 INACTIVE_STATES = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
-"""In which no pod is wanted any more."""
+"""The operator creates no pods for a job in these states."""
 
 
 class CheckpointRef(Schema):
@@ -51,17 +51,17 @@ class ObservedCheckpoint(Schema):
     step: int
     attempt: int
     tier: Tier
-    """memory or s3."""
+    """Where the checkpoint is stored: memory or s3."""
     at: str
-    """RFC 3339."""
+    """When the operator first observed the checkpoint, in RFC 3339 format."""
 
 
 class SkippedSamples(Schema):
     first: int
     end: int
-    """Places in the order of the samples: first to end - 1."""
+    """The exclusive end of the range of skipped sample indices, which starts at `first`."""
     rate_factor: float = 1.0
-    """On the learning rate, from the restored step on."""
+    """The learning rate is multiplied by this factor from the restored step onward."""
 
 
 class LineageLink(Schema):
@@ -69,11 +69,11 @@ class LineageLink(Schema):
     parent: int | None = None
     restored: CheckpointRef | None = None
     skips: Annotated[tuple[SkippedSamples, ...], Truncated(MAX_SKIPS)] = ()
-    """What it was told to leave out."""
+    """The ranges of training samples that the attempt was instructed to skip."""
 
 
 class PendingRollback(Schema):
-    """What the trainer asked for when the model's numbers went wrong, until the next attempt does it."""
+    """A rollback that the trainer requested after training diverged. The next attempt carries it out."""
 
     to_step: int
     """The newest step that may be restored."""
@@ -90,15 +90,15 @@ class RestartCounts(Schema):
     total: int = 0
     software: int = 0
     hardware: int = 0
-    """After faults of GPUs. They count against watchdog.restarts as those of software do."""
+    """Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts."""
     disruption: int = 0
-    """Pods and nodes that were taken away or lost; free."""
+    """Restarts after disruptions, such as an evicted pod or a lost node. They do not count toward the restart limit."""
     false_positive: int = 0
-    """Of all of them, those of ranks that were said to stand still and completed another step before they were ended."""
+    """Restarts for a suspected hang in which the ranks completed another step before they were killed."""
 
 
 class Failure(Schema):
-    """The newest failure, as a person wants it told."""
+    """Details of the job's most recent failure."""
 
     reason: str
     message: Annotated[str, Truncated(MESSAGE_MAX)]
@@ -106,68 +106,72 @@ class Failure(Schema):
     rank: int | None = None
     node: str | None = None
     at: str
-    """When it was seen."""
+    """When the operator detected the failure, in RFC 3339 format."""
     attempt: int = 0
     """The attempt that failed."""
     diagnostics_uri: DiagnosticsURI = None
-    """Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot."""
+    """The S3 location of the ranks' stack traces, progress and last log lines, with one JSON file per pod."""
     detected_seconds: int | None = None
-    """From the failure to seeing it."""
+    """Time from the failure until the operator detected it."""
     recovered_seconds: int | None = None
-    """From the failure to the next completed step; absent where a suspension came between."""
+    """Time from the failure to the next completed step. Absent if the job was suspended in between."""
 
 
 class FailureRecord(Schema):
-    """One failure: for budgets and crash loops, and with what it cost."""
+    """A failure and the cost of recovering from it. Restart limits and crash loop detection use these records."""
 
     at: str
-    """When it was seen."""
+    """When the operator detected the failure, in RFC 3339 format."""
     reason: str
     fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
     kind: FailureKind = FailureKind.OTHER
     """Classification of the error. OutOfMemory never counts against a node."""
     counts_toward_limit: bool
-    """False for disruptions, which are free."""
+    """Whether the failure counts toward the restart limit. Disruptions such as evictions do not."""
     correlated: bool = False
-    """Many jobs, or several nodes of this one, failed at once: no node is blamed."""
+    """Whether many jobs, or several nodes of this job, failed together. No node is excluded for such a failure."""
     step: int
-    """The newest completed step of what it had trained until it failed."""
+    """The last step that the job completed before the failure."""
     slot: int | None = None
     rank: int | None = None
     node: str | None = None
     incarnation: int | None = None
-    """Of the pod that ended: the last number in its name."""
+    """The serial number of the failed pod, which is the last number in its name."""
     attempt: int = 0
     """The attempt that failed."""
     failed_at: str | None = None
-    """When it happened, as far as an agent could say: RFC 3339, with milliseconds."""
+    """When the failure occurred according to the agent, in RFC 3339 format with milliseconds."""
     restored: CheckpointRef | None = None
-    """What was restored; absent with a tier that is none: step 0."""
+    """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
     tier: Tier | None = None
-    """memory, peer (one pod's from its neighbour's), s3, or none; absent until ranks were let go again."""
+    """The source of the restored checkpoint: memory, peer (a replica in another pod), s3 or none. Absent until the
+    ranks restart.
+    """
     lost_steps: int | None = None
-    """Steps that were completed and had to be done again; absent until ranks were let go again."""
+    """Number of completed steps that had to be repeated. Absent until the ranks restart."""
     stages: Stages | None = None
-    """What the recovery took, stage by stage, in milliseconds."""
+    """The duration of each recovery stage in milliseconds."""
     false_positive: bool = False
-    """The ranks had moved on before they were ended: there was no need."""
+    """Whether the restart was unnecessary because the ranks made progress again before they were killed."""
     recovered: bool = False
-    """A step was completed again. Stays false where the next failure, or a suspension, cut the recovery short."""
+    """Whether a step completed after the restart. It stays false if another failure or a suspension interrupted the
+    recovery.
+    """
     diagnostics_uri: DiagnosticsURI = None
-    """Where it is kept, once another failure has taken the place of this one in `lastFailure`."""
+    """The S3 location of this failure's diagnostics. It is set when a newer failure replaces this one in `lastFailure`."""
 
 
 class RestartBackoff(Schema):
-    """Before a restart, because the site is at fault or the same failure came again."""
+    """The delay before the next restart after a correlated or repeated failure. Absent unless the job is backing off."""
 
     since: str | None = None
     until: str
-    """RFC 3339."""
+    """When the backoff ends, in RFC 3339 format."""
     message: Annotated[str, Truncated(256)]
     exempt_from_limit: bool = False
-    """Many jobs failed at once: the failure is not counted."""
+    """Whether the failure is exempt from the restart limit because many jobs failed together."""
     repeated_failure: bool = False
-    """The failure is the job's own, and came twice: a third one ends the job."""
+    """Whether the job is backing off because the same failure occurred twice. A third occurrence fails the job."""
 
 
 MAX_CORRELATED_BACKOFF_SECONDS = 1800
@@ -178,11 +182,11 @@ class CorrelatedFailure(Schema):
     """The backoff that the job has used for failures that it shared with other jobs in its namespace."""
 
     backoff_seconds: int
-    """Total so far. Once it reaches the operator's limit, failures count toward the job's restart limits again."""
+    """The total backoff so far. Once it reaches the operator's limit, failures count toward the restart limit again."""
     last_restart_time: str
     """When the job last restarted after a correlated failure, in RFC 3339 format."""
     step: int
-    """The last completed step at that time."""
+    """The last completed step when the job last restarted after a correlated failure."""
 
 
 class ExclusionReason(enum.StrEnum):
@@ -196,16 +200,16 @@ class ExclusionReason(enum.StrEnum):
 
 
 class ExcludedNode(Schema):
-    """A node that the job's pods keep off: ranks failed there, or it is about to go."""
+    """A node that is excluded from scheduling for this job because of failures or because it is terminating."""
 
     node: str
     reason: ExclusionReason
     """Why the node is excluded. A Terminating node stays excluded for as long as it is tainted or cordoned."""
     message: Annotated[str, Truncated(128)]
     until: str
-    """RFC 3339; from then on it is like any other."""
+    """When the node exclusion expires, in RFC 3339 format."""
     required: bool = True
-    """False: no other node took the pod, so this one is only the last choice."""
+    """Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other node can run the pod."""
 
     @property
     def pod_lost(self) -> bool:
@@ -228,23 +232,23 @@ class RestartBudget(Schema):
 
 
 class PhaseDuration(Schema):
-    """How long ranks stay in one place in a phase: 99 of 100 movements were quicker."""
+    """The p99 time between progress updates of the ranks in one training phase."""
 
     phase: Phase
     p99_milliseconds: int
 
 
 class SlowRank(Schema):
-    """The rank that holds up the others because it works slower."""
+    """A straggler: a rank that computes more slowly than the others and delays them."""
 
     rank: int
     since: str
     percent: int
-    """What its own part of a micro-step takes, of what that of its peers takes."""
+    """The rank's compute time per micro-step, as a percentage of that of the other ranks."""
     sustained: bool = False
-    """For a minute: it is told."""
+    """Whether the rank has been slow for at least a minute, which sets the SlowRank condition."""
     load_percent: int = 0
-    """Runnable processes for each CPU of its node when that was told."""
+    """The node's load average per CPU, in percent, when the straggler was reported."""
 
 
 class Condition(Schema):
@@ -253,11 +257,11 @@ class Condition(Schema):
     reason: str
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     slot: int | None = None
-    """Where it is so, of several places the first; absent: of the whole job."""
+    """The index of the first affected pod. Absent if the condition applies to the whole job."""
     rank: int | None = None
     node: str | None = None
     diagnostics_uri: DiagnosticsURI = None
-    """Of ranks that stand still: where their stacks are kept."""
+    """The S3 location of the stack traces of stalled ranks."""
     findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
     """Stable identifiers of the problems in the message. They prevent repeated alerts for the same problem."""
     last_transition_time: str

@@ -1,6 +1,6 @@
-"""What the operator puts into a rank pod for its agent: one JSON value in CIUIC_AGENT_CONFIG, parsed once.
+"""The agent's static configuration, which the operator passes as JSON in CIUIC_AGENT_CONFIG.
 
-It holds only what stays true for the pod's life. Slot, attempt and everything else that changes come by directive.
+It is constant for the lifetime of the pod. Values that can change, such as the slot and attempt, arrive in directives.
 """
 
 from typing import Any
@@ -19,16 +19,19 @@ REDACT_ENV_PREFIX = "CIUIC_REDACT_"
 
 
 ADDRESSING = {None: "auto", True: "path", False: "virtual"}
-"""`checkpoint.s3.pathStyle` in botocore's words."""
+"""Maps `checkpoint.s3.pathStyle` to botocore's addressing style."""
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Credentials come from the folder that STORE_KEYS_ENV names, else from AWS_ACCESS_KEY_ID and its siblings; the agent takes
-    both out of the ranks' environment."""
+    """The S3 location of a run's checkpoints.
+
+    Credentials come from the directory named by STORE_KEYS_ENV, or else from the standard AWS environment variables.
+    The agent removes both from the ranks' environment.
+    """
 
     bucket: str
     prefix: str
-    """Key prefix of the run, without a slash at its end: `<path>/<run>`."""
+    """The S3 key prefix of the run, without a trailing slash: `<path>/<run>`."""
     endpoint: str | None = None
     region: str | None = None
     path_style: bool | None = None
@@ -44,29 +47,29 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     ranks_per_node: int
     accelerator: str
     server_url: str
-    """`wss://host:port/v1/agent`"""
+    """The URL of the operator's agent server: `wss://host:port/v1/agent`."""
     server_ca_pem: str
     compatibility_key: str = ""
-    """As `ciuic_api.training.compatibility` writes it: manifests of another are refused."""
+    """The job's checkpoint compatibility key. Checkpoints with an incompatible key are rejected."""
     command: tuple[str, ...] = ()
-    """The researcher's own script; empty for the built-in trainer."""
+    """The command of a custom training script. It is empty for the built-in trainer."""
     training: dict[str, Any] | None = None
-    """`spec.training` with its defaults, as the API has it (camelCase): the trainer parses it with ciuic_api.training.spec."""
+    """The job's `spec.training` as camelCase JSON, with defaults filled in."""
     store: StoreConfig | None = None
     checkpoint_every_steps: int = 0
     memory_every_steps: int = 0
     memory_tier_bytes: int = 0
     memory_peers: int = 0
-    """How many neighbours keep copies of what is in memory here: 0 or 1."""
+    """The number of peer pods that hold a replica of this pod's snapshots: 0 or 1."""
     cache_bytes: int = 0
-    """Limit of the volume that CACHE_ENV names; 0: that of its disk."""
+    """The size limit of the cache volume. With 0, only the disk size limits it."""
     interface: str | None = None
     disable_transparent_huge_pages: bool = False
     prefork: bool = True
-    """Ranks are forked from a process that has imported torch and the like; False: each is started by exec."""
+    """Whether ranks are forked from a process that has already imported PyTorch, instead of being started with exec."""
     grace_seconds: int = 30
     chaos: bool = False
-    """Whether ranks may be hurt on purpose."""
+    """Whether fault injection is allowed in this pod."""
 
 
 def encode(config: AgentConfig) -> str:

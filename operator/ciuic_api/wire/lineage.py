@@ -1,7 +1,7 @@
-"""Which checkpoints count. Used by the planner and by slot 0's agent, so that both judge alike.
+"""Decides which checkpoints belong to a job's current training history.
 
-A checkpoint is identified by (step, attempt) in every tier. The lineage is the chain of attempts that led to the
-current one; what an ancestor wrote beyond the step at which its successor forked belongs to a dead branch.
+A checkpoint is identified by (step, attempt). The lineage is the chain of attempts that led to the current one.
+Checkpoints that an earlier attempt wrote after the step its successor restored are on an abandoned branch.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,7 +14,7 @@ Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class CheckpointId(msgspec.Struct, frozen=True, order=True):
-    """Order is by step first: of two checkpoints on one lineage the greater is the newer."""
+    """Identifies a checkpoint. IDs sort by step first, so within one lineage the greater ID is the newer checkpoint."""
 
     step: Int64
     attempt: Int64
@@ -32,29 +32,29 @@ class CheckpointId(msgspec.Struct, frozen=True, order=True):
 
 
 class Skip(msgspec.Struct, frozen=True, kw_only=True):
-    """Samples on which the model went wrong: whoever starts from an older checkpoint leaves them out."""
+    """A range of samples on which training diverged. An attempt that restores an older checkpoint skips them."""
 
     first: Int64 = msgspec.field(name="start")
     end: Int64
-    """Places in the order of the samples: [first, end)."""
+    """The exclusive end of the range of skipped sample indices."""
     rate_factor: float = msgspec.field(default=1.0, name="lr_factor")
-    """On the learning rate, from the restored step on."""
+    """The learning rate is multiplied by this factor from the restored step onward."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """One link of the lineage. `restored` is None for an attempt that started at step 0."""
+    """Records an attempt's parent and the checkpoint it restored. `restored` is None if it started at step 0."""
 
     attempt: Int64
     parent: Int64 | None = None
     restored: CheckpointId | None = None
     skips: tuple[Skip, ...] = msgspec.field(default=(), name="skipped_samples")
-    """What the attempt was told to leave out, and the checkpoint that it restored does not know."""
+    """The sample ranges that the attempt must skip in addition to those recorded in its restored checkpoint."""
 
 
 def find_fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | None]:
-    """For each attempt on the lineage of `tip`, the highest step of its that counts; None means all of them.
+    """Map attempt `tip` and each of its ancestors to its highest step that was not abandoned, or None for no limit.
 
-    An attempt that started at step 0 ends the chain: nothing that came before it counts. An unknown parent ends it too.
+    The search stops at an attempt that started at step 0 or has no record.
     """
     known = {a.attempt: a for a in attempts}
     limits: dict[int, int | None] = {}
@@ -71,13 +71,13 @@ def find_fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | No
 
 
 def collect_skips_since(restored: CheckpointId | None, attempts: Iterable[Attempt]) -> tuple[Skip, ...]:
-    """What was left out since the checkpoint was made, each once: an attempt that starts from it is told again."""
+    """Return the distinct sample ranges skipped since the checkpoint was written, which must be skipped again."""
     writer = restored.attempt if restored is not None else 0
     return tuple(dict.fromkeys(skip for link in attempts if link.attempt > writer for skip in link.skips))
 
 
 def trace_lineage(tip: int, attempts: Sequence[Attempt]) -> list[Attempt]:
-    """The known links that lead to `tip`, oldest first, itself included."""
+    """Return the known ancestors of attempt `tip` and the attempt itself, oldest first."""
     known = {link.attempt: link for link in attempts}
     return [known[number] for number in reversed(list(find_fork_steps(tip, attempts))) if number in known]
 
@@ -91,7 +91,7 @@ def is_on_lineage(checkpoint: CheckpointId, tip: int, attempts: Sequence[Attempt
 
 
 def filter_by_lineage(checkpoints: Iterable[CheckpointId], tip: int, attempts: Sequence[Attempt]) -> list[CheckpointId]:
-    """Those that count, newest first."""
+    """Return the checkpoints in the training history of attempt `tip`, newest first, without abandoned branches."""
     limits = find_fork_steps(tip, attempts)
     eligible = []
     for checkpoint in checkpoints:

@@ -1,7 +1,7 @@
-"""What agents and the operator say to each other, as JSON over one WebSocket per pod.
+"""The JSON messages that agents and the operator exchange over one WebSocket per pod.
 
-A Report says what is so, a Directive what should be so. Both are complete each time: losing, repeating or reordering
-one changes nothing. Unknown fields are ignored, so that two neighbouring versions understand each other.
+A Report holds a pod's observed state and a Directive its desired state. Every message is complete, so lost, duplicated
+or reordered messages are harmless. Unknown fields are ignored for compatibility between adjacent versions.
 """
 
 import enum
@@ -16,100 +16,103 @@ PATH = "/v1/agent"
 HEADER_NAMESPACE = "X-Ciuic-Namespace"
 HEADER_JOB = "X-Ciuic-Job"
 HEADER_JOB_UID = "X-Ciuic-Job-Uid"
-"""The agent names its job object in these three when it connects; they select the audience (names.token_audience) that
-its token is reviewed for. The token itself goes into `Authorization: Bearer ...`, read anew from its file for each
-connection. The hub answers 401 when the token does not hold, 403 when the pod is not a current one of that job, 429 after
-too many invalid tokens, and 503 while it cannot judge; each with a sentence as text. The agent logs it and
-tries again after its usual pause."""
+"""The agent identifies its job in these headers, which determine the audience that its bearer token must have.
+
+The server responds with 401 for an invalid token, 403 if the pod is not a current pod of the job, 429 after too many
+invalid tokens, and 503 if it cannot verify the token yet. The agent logs the response and retries with backoff,
+rereading its token each time.
+"""
 REPORT_INTERVAL_SECONDS = 1.0
 DELETION_CONFIRMATION_SECONDS = 5.0
-"""Slot 0's agent deletes old checkpoints only while its newest directive confirming its attempt is younger than this."""
+"""The agent in slot 0 deletes old checkpoints only if the operator confirmed its attempt within this time."""
 MAX_REPORT_BYTES = 256 * 1024
 
 
 RANKS_REMAIN = "RanksRemain"
-"""Reason of an AgentFailure: processes of an older attempt are still there a minute after KILL. The pod is replaced."""
+"""This failure reason means that old rank processes still exist a minute after SIGKILL. The pod is replaced."""
 AGENT_RESTARTED = "AgentRestarted"
-"""Reason of an AgentFailure: the container restarted while ranks of `attempt` ran in it."""
+"""This failure reason means that the container restarted while ranks were running in it."""
 STOPPED_EXIT_CODE = 75
-"""Of a rank that ended as asked by TERM, with a last checkpoint."""
+"""A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
 PEER_FAILED_EXIT_CODE = 76
 """The built-in trainer exits with this code when it cannot continue because another rank has failed."""
 TERMINATED_EXIT_CODE = 143
-"""Of an agent that ended as asked by TERM. With 0 the kubelet would call a pod that it evicts complete, and drop its reason."""
+"""The agent exits with this code on SIGTERM. With 0, the kubelet would mark an evicted pod as succeeded and drop the
+eviction reason.
+"""
 
 Seconds = Annotated[float, msgspec.Meta(ge=-1e10, le=1e10)]
 """A duration. Decoding rejects values that would overflow date arithmetic or a conversion to milliseconds."""
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Base of everything on the wire."""
+    """The base class of all messages between agents and the operator."""
 
 
 LOADING_PHASES = (Phase.INIT, Phase.DATA, Phase.RESTORE)
-"""Phases of a rank that may not have its shard yet."""
+"""A rank in one of these phases may not have loaded its checkpoint shard yet."""
 
 
 class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     rank: Int64
     phase: Phase = Phase.INIT
     step: Int64 = 0
-    """Completed optimizer steps."""
+    """The number of optimizer steps that the rank has completed."""
     micro_step: Int64 = 0
     stalled_seconds: Seconds = 0.0
     no_output_seconds: Seconds = 0.0
-    """Since when it has printed nothing, of one that does not tell where it is; 0 of all others."""
+    """Time since the rank last wrote any output. It is 0 for ranks that report their progress."""
     exit_code: Int64 | None = None
-    """None while it lives; negative for a signal, as subprocess says it."""
+    """The exit code is None while the process runs, and the negated signal number if a signal killed it."""
     compute_seconds: Seconds = 0.0
-    """What it does itself in a micro-step, without its waits for others; 0: not known."""
+    """The rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
 
 
 class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """How long the ranks of this pod have stayed in one place in a phase, by their own count."""
+    """Statistics of the time between progress updates in one training phase, for the ranks of one pod."""
 
     phase: Phase
     count: Int64
-    """Of the rank that did so most often."""
+    """The largest number of duration samples that any rank of the pod has recorded."""
     p99_seconds: Seconds
-    """Of the slowest rank."""
+    """The p99 phase duration of the pod's slowest rank."""
 
 
 class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """An operation that all ranks of a process group have to call, as torch recorded it in one of them."""
+    """A collective operation as recorded by PyTorch's flight recorder on one rank."""
 
     group: str
-    """The process group's backend and name, as `nccl:0`: a group may have several, and each counts its own calls."""
+    """The backend and name of the process group, such as `nccl:0`. Each backend numbers its collectives separately."""
     number: Int64
-    """The first of the group is 1. Equal numbers meet."""
+    """The sequence number in the process group, starting at 1. Calls with the same number are matched across ranks."""
     operation: str
-    """all_reduce, broadcast ..."""
+    """The name of the collective, such as all_reduce or broadcast."""
     completed: bool = False
 
 
 class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Where a rank is that does not move."""
+    """The stack trace and process state of a stalled rank."""
 
     rank: Int64
     process_state: str = ""
-    """As /proc says it: R, S, D (in the kernel, mostly disk or network storage), T (stopped), Z."""
+    """The process state from /proc: R (running), S (sleeping), D (waiting for I/O), T (stopped) or Z (zombie)."""
     cpu_share: float = 0.0
-    """CPU seconds per second while it was looked at; 1.0 is one core."""
+    """The CPU usage of the process while it was sampled, where 1.0 is one core."""
     frames: tuple[str, ...] = ()
-    """`file:line function` of the main thread, innermost first; empty where it can not be read."""
+    """The main thread's frames as `file:line function`, innermost first. Empty if the stack could not be read."""
     collectives: tuple[Collective, ...] = ()
-    """Of each process group the first call that is not over and the newest ones; empty where they are not recorded."""
+    """The first incomplete collective and the latest collectives of each process group, if they were recorded."""
 
 
 class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """What was kept of a failure: of ranks that did not move, or of one that ended badly."""
+    """A summary of the diagnostics that an agent collected after a stall or a rank failure."""
 
     attempt: Int64
     request_id: Int64 = 0
-    """The one that the directive asked for; 0: taken unasked, because a rank ended."""
+    """The ID of the operator's diagnostics request, or 0 if the agent collected them because a rank exited."""
     stacks: tuple[Stack, ...] = ()
     uri: str = ""
-    """Where all of it can be read: an s3:// address, or empty when it could not be uploaded."""
+    """The s3:// URI of the full diagnostics. It is empty if they could not be uploaded."""
 
 
 class FailureKind(enum.StrEnum):
@@ -125,16 +128,16 @@ class FailureKind(enum.StrEnum):
 
 
 class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Why the attempt cannot go on in this pod."""
+    """A failure that prevents the current attempt from continuing in this pod."""
 
     reason: str
     message: str
     rank: Int64 | None = None
     exit_code: Int64 | None = None
     cause: str = ""
-    """The last log line that looks like an error's own sentence, if there is one."""
+    """The last log line that looks like an error message, if any."""
     fingerprint: str = ""
-    """Equal for equal failures: reason, exit code and the last error line without its numbers."""
+    """Identifies repeats of a failure by its reason, exit code and last error line with the numbers removed."""
     at_seconds_ago: Seconds = 0.0
     kind: FailureKind = FailureKind.OTHER
 
@@ -157,9 +160,9 @@ class Preflight(Message, frozen=True, kw_only=True, omit_defaults=True):
 class StoreState(enum.StrEnum):
     OK = "ok"
     UNREACHABLE = "unreachable"
-    """No answer, or 5xx: worth waiting for."""
+    """S3 did not respond or returned a 5xx status. A retry may succeed."""
     REFUSED = "refused"
-    """Wrong credentials, no such bucket, or conditional writes not supported: somebody has to act."""
+    """The credentials are wrong, the bucket is missing, or conditional writes are unsupported. The user must fix this."""
 
 
 class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -171,26 +174,27 @@ class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """What slot 0's agent sees of the run in S3."""
+    """The owner, attempts and checkpoints of the run in S3, as scanned by the agent in slot 0."""
 
     store: StoreState
     message: str = ""
     owner: Owner | None = None
     attempts: tuple[Attempt, ...] = ()
-    """Attempt records found, newest 32."""
+    """The 32 newest attempt records found in S3."""
     manifests: tuple[CheckpointId, ...] = ()
-    """Verified as far as a listing and heads can tell: every shard there, with its size. Newest 8 of each lineage."""
+    """The 8 newest checkpoints of each lineage whose shards all exist in S3 with the expected size."""
     refused: tuple[str, ...] = ()
-    """Manifests that were refused, each with its reason."""
+    """The rejected checkpoint manifests, each with the reason for its rejection."""
     compatibility_key: str = ""
-    """Of the newest manifest, as `ciuic_api.training.compatibility` writes it; empty when there is none."""
+    """The compatibility key of the newest checkpoint manifest. It is empty if there is no manifest."""
     scanned_attempt: Int64 = 0
-    """The attempt for which the run was looked at, after the ranks of the one before had ended here: what was seen
-    earlier says nothing about what a restore can use. Also set when the store did not answer."""
+    """The attempt for which S3 was scanned, even if the scan failed. The scan starts after the previous attempt's ranks
+    have exited in this pod, because an earlier result could miss checkpoints.
+    """
     claimed_attempt: Int64 = 0
-    """The attempt up to which this agent wrote OWNER.json."""
+    """The latest attempt for which this agent claimed the run by writing OWNER.json."""
     highest_attempt: Int64 = 0
-    """That has uploaded anything; looked up while the job has no attempt of its own."""
+    """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first attempt."""
 
 
 class RestoreFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -199,18 +203,18 @@ class RestoreFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Nothing is wrong with the checkpoint, and it can not be had now, or takes long: the agent goes on, and no rank starts."""
+    """A checkpoint download is slow or temporarily failing. The agent keeps trying and starts no ranks meanwhile."""
 
     seconds: Seconds
     message: str
 
 
 class Rollback(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Asked for by the built-in trainer: the model's numbers went wrong, and from the newest checkpoint they would again."""
+    """The trainer's request to roll back, because training diverged and would do so again from the latest checkpoint."""
 
     message: str
     to_step: Int64 | None = None
-    """The newest step that is not suspect; None: no checkpoint would help, the job is to stop."""
+    """The last known good step. None means that no rollback can help and the job must fail."""
     skip: Skip | None = None
 
 
@@ -223,20 +227,20 @@ class WarningReason(enum.StrEnum):
 
 
 class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """What a rank wants a person to know."""
+    """A warning from a rank for the user."""
 
     reason: str
     message: str
     step: Int64 = 0
-    """After how many completed steps."""
+    """The number of completed steps when the warning was issued."""
 
 
 Loss = float | Literal["nan", "inf", "-inf"]
-"""JSON has no numbers for the last three."""
+"""Non-finite loss values are sent as strings because JSON cannot represent them as numbers."""
 
 
 class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """From rank 0's newest completed step."""
+    """Training metrics from the latest step that rank 0 completed."""
 
     step: Int64
     loss: Loss | None = None
@@ -244,103 +248,103 @@ class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
     steps_per_second: float | None = None
     eval_loss: Loss | None = None
     skipped_steps: Int64 = 0
-    """Of the completed ones: their update was not applied."""
+    """The number of completed steps whose optimizer update was skipped."""
 
 
 class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
     committed: CheckpointId | None = None
-    """Newest manifest that this agent wrote (slot 0) in this attempt."""
+    """The latest checkpoint that this agent committed to S3 in the current attempt. Only slot 0 commits."""
     pending: Int64 = 0
     failing_seconds: Seconds = 0.0
-    """How long uploads have been failing without a success; 0 when they do not."""
+    """How long checkpoint uploads have been failing continuously, or 0 if they are not failing."""
     progressing: bool = False
-    """Since the last failure S3 has taken a part of a shard: of a large one that may be all for an hour."""
+    """Whether S3 has accepted part of a shard since the last failure. A large shard can take an hour to complete."""
     waiting_seconds: Seconds = 0.0
-    """How long nothing has come to S3 while something waits for it."""
+    """How long uploads have been pending without one completing."""
     message: str = ""
 
 
 class AgentState(enum.StrEnum):
     QUIESCED = "quiesced"
-    """No rank of any attempt runs here; ready to be told `run`."""
+    """No ranks are running in the pod, and the agent is ready to start new ones."""
     KILLING = "killing"
     RESTORING = "restoring"
     RUNNING = "running"
     STOPPING = "stopping"
-    """Told to stop gracefully: ranks write a last checkpoint, it is uploaded."""
+    """The agent is stopping gracefully: the ranks write a final checkpoint and the agent uploads it."""
     EXITED = "exited"
-    """The ranks of `attempt` ran here and have all ended: see exit codes and failure."""
+    """All of the pod's ranks in the current attempt have exited, successfully or not."""
 
 
 class GpuFault(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """What NVIDIA's driver says against one GPU of the pod, or that it says nothing. A GPU has one for each of its errors."""
+    """One error that the NVIDIA driver reports for a GPU of the pod, or an unresponsive driver."""
 
     gpu: Int64
     xid: Int64 = 0
-    """A critical error since the attempt began, by NVIDIA's number; 0: there was none."""
+    """The NVIDIA Xid code of a critical error since the attempt started, or 0 if there was none."""
     recovery: Int64 = 0
-    """nvmlDeviceGpuRecoveryAction_t: what has to be done before the GPU can be used again."""
+    """The action (nvmlDeviceGpuRecoveryAction_t) that is required before the GPU can be used again."""
     unresponsive: bool = False
-    """The driver has not answered for 10 s, of whichever GPU: `gpu` says nothing then."""
+    """Whether the GPU driver has not responded for 10 seconds. If so, the GPU index is meaningless."""
 
 
 class LogPattern(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """One of spec.watchdog.logRules, as far as an agent needs it."""
+    """The part of a rule in spec.watchdog.logRules that an agent needs to match log lines."""
 
     name: str
     pattern: str
     stop: str = ""
     report_absence: bool = False
-    """That there is no such line is worth a word, too."""
+    """Whether the agent also reports that no log line has matched the pattern."""
 
 
 class LogObservation(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """What the ranks of this pod have printed that a rule looks for, in the attempt that is reported."""
+    """The matches of one log rule in the output of this pod's ranks during the current attempt."""
 
     name: str
     pattern: str = ""
-    """What was looked for: the rule may say another thing by now."""
+    """The pattern that the agent searched for. The rule in the spec may have changed since."""
     watched_seconds: Seconds
-    """Since when it is looked for: the start of the ranks, or of the rule."""
+    """How long the agent has searched for the pattern, since the ranks started or the rule was added."""
     seen_seconds_ago: Seconds | None = None
-    """The newest line; None: there was none."""
+    """The age of the latest matching log line, or None if no line has matched."""
     rank: Int64 = 0
     line: str = ""
-    """The first line that matched, cut, and the rank that printed it."""
+    """The first matching log line, truncated. `rank` is the rank that printed it."""
     kind: FailureKind = FailureKind.OTHER
-    """Classification of that line before it was cut."""
+    """The error classification of the first matching line, made before truncation."""
     first_seconds_ago: Seconds = 0.0
     stopped: bool = False
     """A line matched the rule's stop pattern."""
 
 
 class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Where an agent answers its neighbours."""
+    """The endpoint at which an agent accepts connections from its peers."""
 
     address: str
-    """`address:port`"""
+    """The agent listens on this `address:port`."""
     certificate: str
-    """SHA-256 of its certificate, in hexadecimal: whoever shows another is somebody else."""
+    """The hexadecimal SHA-256 fingerprint of the agent's TLS certificate. Peers reject any other certificate."""
 
 
 class Peer(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """A pod that the agent pings."""
+    """A peer pod to which the agent sends heartbeats."""
 
     slot: Int64
     incarnation: Int64
     listener: Listener | None = None
-    """None: the operator has not heard the pod since its own start. Agents keep what they were told before."""
+    """The peer's endpoint, or None if it has not reported since the operator started. Agents then keep the last one."""
 
 
 class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
     incarnation: Int64
     unreachable_seconds: Seconds
-    """For how long it has been asked in vain; 0 when it answered last time."""
+    """How long the peer has not answered heartbeats, or 0 if it answered the last one."""
 
 
 class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     boot: str
-    """New with each start of the agent process."""
+    """An ID that changes each time the agent process starts."""
     sequence: Int64
     incarnation: Int64
     attempt: Int64
@@ -348,43 +352,43 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     ranks: tuple[RankState, ...] = ()
     failure: AgentFailure | None = None
     local_checkpoints: tuple[CheckpointId, ...] = ()
-    """Complete and verified in this pod's memory tier, for all of its ranks."""
+    """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
     replica_checkpoints: tuple[CheckpointId, ...] = ()
-    """Complete copies of all shards of the slot before this one."""
+    """The snapshots of the previous slot for which this pod holds a complete replica."""
     run: RunState | None = None
-    """From slot 0 only."""
+    """The state of the run in S3. Only the agent in slot 0 reports it."""
     restore_failed: RestoreFailure | None = None
     restore_wait: RestoreWait | None = None
     preflight: Preflight | None = None
-    """None until it has been made."""
+    """The result of the preflight checks, or None until they have finished."""
     rendezvous: str | None = None
-    """`address:port` at which rank 0 of `attempt` could listen, if this were slot 0."""
+    """The `address:port` at which rank 0 will host the rendezvous if this pod has slot 0."""
     listener: Listener | None = None
     peers: tuple[PeerHealth, ...] = ()
     phase_times: tuple[PhaseTime, ...] = ()
     diagnostics: Diagnostics | None = None
-    """The newest that was kept."""
+    """The diagnostics that the agent collected most recently."""
     log: tuple[LogObservation, ...] = ()
-    """For the patterns of the directive that a line has matched, or that are waited for."""
+    """The results for log patterns that have matched or whose absence must be reported."""
     resource_pressure: tuple[str, ...] = ()
-    """What the pod is about to run out of: sentences that go on from its name."""
+    """Warnings that the pod is low on memory or disk. Each is worded to follow the pod's name in a sentence."""
     gpu_faults: tuple[GpuFault, ...] = ()
     load: float = 0.0
-    """Runnable processes for each CPU of the node, over the last minute."""
+    """The node's one-minute load average per CPU."""
     metrics: Metrics | None = None
     rollback: Rollback | None = None
-    """Asked for by ranks of `attempt`, which end then."""
+    """The rollback that the ranks of this attempt requested before exiting."""
     warnings: tuple[RankWarning, ...] = ()
-    """The newest of each reason, by ranks of `attempt`."""
+    """The latest warning for each reason from the ranks of this attempt."""
     upload: UploadState = UploadState()
     terminating: bool = False
-    """The pod was asked to end: it stops its ranks, uploads what is left, and goes."""
+    """Whether the pod is terminating. The agent stops its ranks, finishes pending uploads and exits."""
     uploads_done: bool = False
-    """After the ranks ended or stopped: everything that was to be uploaded is committed, or cannot be."""
+    """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
 
 
 class Tier(enum.StrEnum):
-    """The place that a checkpoint is restored from."""
+    """The storage tier that a checkpoint is restored from."""
 
     MEMORY = "memory"
     PEER = "peer"
@@ -396,12 +400,13 @@ class Tier(enum.StrEnum):
 class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
     tier: Tier
-    """Where this slot takes its shards from: its own memory, that of the next slot, or S3. The agent falls back to S3 when a
-    copy in memory fails its checksum."""
+    """The source of this pod's shards: its own memory, a peer's replica, or S3. The agent falls back to S3 if a
+    snapshot fails its checksum.
+    """
 
 
 class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """`spec.checkpoint.keep`."""
+    """Specifies which checkpoints are retained in S3, as set in `spec.checkpoint.keep`."""
 
     last: int = 3
     every_steps: int = 0
@@ -411,33 +416,33 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int
     run: bool
     slot: int
-    """names.SPARE: wait for one. A slot that was given is never taken back."""
+    """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot is never revoked."""
     parent: int | None = None
     rendezvous: str = ""
     restore: Restore | None = None
-    """None together with `run` means: start at step 0."""
+    """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
     peers: tuple[Peer, ...] = ()
     token: str = ""
-    """By which agents of one attempt know each other when they copy checkpoints; empty where they do not."""
+    """The token with which the agents of an attempt authenticate snapshot replication. Empty if replication is off."""
     lineage: tuple[Attempt, ...] = ()
-    """The links that lead to `attempt`, itself included once its restore is decided."""
+    """The ancestors of the current attempt, and the attempt itself once its checkpoint has been selected."""
     claim: bool = False
-    """Slot 0 writes OWNER.json for this attempt."""
+    """Whether the agent in slot 0 must claim the run for this attempt by writing OWNER.json."""
     take_over: str = ""
-    """UID of a dead owner whose run may be taken."""
+    """The UID of a job that is no longer active and whose run this job may take over."""
     stop: bool = False
-    """Stop gracefully: TERM, last checkpoint, upload. For suspend, and for a job that is over and whose pods stay."""
+    """Whether to send SIGTERM to the ranks and upload their final checkpoint, for example to suspend the job."""
     grace_seconds: int = 30
     save: CheckpointId | None = None
-    """Bring the copies of this checkpoint to S3, too: they were made for restarts alone, and pods that hold them are to go."""
+    """An in-memory snapshot that must be uploaded to S3 because pods that hold it are about to be deleted."""
     keep: RetentionPolicy = RetentionPolicy()
-    """May change while the job runs; slot 0 deletes by it."""
+    """The retention policy by which slot 0 deletes old checkpoints. It can change while the job runs."""
     diagnostics_request_id: int = 0
-    """Collect evidence under this number, once; 0: none is wanted."""
+    """The agent collects diagnostics once for each request ID. 0 means that none are requested."""
     log_patterns: tuple[LogPattern, ...] = ()
-    """What is to be looked for in the ranks' lines."""
+    """The patterns that the agent searches for in the ranks' output."""
     finish: bool = False
-    """All is done: the agent ends with exit code 0."""
+    """Whether the job has finished and the agent must exit with code 0."""
 
 
 encode = msgspec.json.Encoder().encode

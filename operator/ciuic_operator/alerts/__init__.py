@@ -1,6 +1,5 @@
-"""Telling people in their chat what happened to a job. Used by `execute`, which shows it each status that was persisted.
+"""Sends alerts about job status changes to chat services, webhooks and Alertmanager.
 
-raising   two statuses -> alerts             words, english, chinese   an alert -> what a person reads
-policy    a mailbox: merge, wait, drop       formats                   alerts -> the request of one kind of receiver
-delivery  the requests                       desk                      the way in: never waits, never fails
+`triggers` derives alerts from status changes and `dispatcher` routes them to receivers. For each receiver, `queue`
+batches the alerts, `render` and `formats` build the request, and `sender` delivers it.
 """

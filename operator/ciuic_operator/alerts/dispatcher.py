@@ -1,8 +1,7 @@
-"""The way in: is shown each status that was persisted and hands what is worth telling to the receivers. Never waits.
+"""Routes alerts for persisted status changes to their receivers without blocking reconciliation.
 
-Built by `assembly`, shown by `execute`, run by `__main__`. What it knows is the status of each job that it was shown
-last. The first one of a job tells nothing: an operator that has just started repeats nobody's alerts. One that is killed
-between a write and its message loses the message; the event and the status remain.
+The first status observed for a job raises no alerts, so a restarted operator does not repeat them. If the operator is
+killed between a status write and delivery, the alert is lost, but the event and status remain.
 """
 
 import asyncio
@@ -29,7 +28,7 @@ class AlertDispatcher:
         self._observed: dict[str, Job] = {}
 
     def observe(self, job: Job) -> None:
-        """`job.status` is in the API server. Showing the same again says nothing."""
+        """Queue alerts for the changes since the job was last observed. The status must already be persisted."""
         previous = self._observed.get(job.uid)
         self._observed[job.uid] = job
         if previous is None or previous.status == job.status:
@@ -39,7 +38,7 @@ class AlertDispatcher:
             self._withdraw(job.uid)
 
     def forget(self, job_uid: str) -> None:
-        """The job is deleted."""
+        """Resolve the open alerts of a deleted job and stop tracking it."""
         job = self._observed.pop(job_uid, None)
         if job is not None:
             self._dispatch(job, resolve_open_alerts(job, self._now()))
@@ -54,19 +53,19 @@ class AlertDispatcher:
                         continue  # The job's UnknownReceiver condition reports this.
                     if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
                         sender.put(alert)
-        except Exception:  # a mistake of ours in here must not hold up the job
-            log.exception("%s/%s: alerts are not told", job.namespace, job.name)
+        except Exception:  # A bug in alerting must not block the job's recovery.
+            log.exception("%s/%s: failed to queue alerts", job.namespace, job.name)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
-        # Proxies are those of the operator's environment: a cluster may have no other way to the chat's servers.
+        """Deliver alerts to all receivers until the task is canceled."""
+        # Honor proxy environment variables, because a cluster may have no direct route to the receivers.
         async with aiohttp.ClientSession(trust_env=True) as session, asyncio.TaskGroup() as tasks:
             for sender in self._senders.values():
                 tasks.create_task(sender.run(session), name=f"alerts for {sender.receiver.name}")
             await asyncio.Event().wait()
 
     async def flush(self, seconds: float) -> None:
-        """At the end of the process: what waits is sent now, or never."""
+        """Try once to send all queued alerts at shutdown, waiting at most `seconds`."""
         async with aiohttp.ClientSession(trust_env=True) as session:
             tasks = [asyncio.create_task(sender.deliver(session, last=True)) for sender in self._senders.values()]
             if tasks:

@@ -1,4 +1,4 @@
-"""What goes from `raising` to `formats`: one alert, and one message of several. Frozen values."""
+"""Immutable models of an alert and of a message that batches several alerts."""
 
 import enum
 from collections.abc import Sequence
@@ -20,29 +20,29 @@ class Severity(enum.StrEnum):
 class Alert:
     kind: AlertKind
     resolved: bool = False
-    """What an earlier alert of this kind said has ended."""
+    """Whether this alert resolves an earlier alert of the same kind."""
     quiet: bool = False
-    """Such an end is no news: only receivers hear of it that keep an alert until it ends."""
+    """Whether this resolution is only sent to Alertmanager, which keeps alerts firing until they are resolved."""
     job_uid: str
     namespace: str
     job: str
     at: datetime
     reason: str
     message: str
-    """Written by the operator, but holds words of users: exceptions, image names, a scheduler's or store's answer."""
+    """The status message. It can contain untrusted text such as exceptions, image names and S3 responses."""
     attempt: int
     restarts: int
     slot: int | None = None
     rank: int | None = None
     node: str | None = None
     diagnostics_uri: str | None = None
-    """Where stacks and last lines are kept."""
+    """The S3 location of the ranks' stack traces and last log lines."""
     step: int | None = None
-    """Highest completed step; None where steps are not known."""
+    """The highest completed training step, or None if it is unknown."""
     checkpoint_step: int | None = None
-    """The step that the job goes on from, or could go on from."""
+    """The step of the checkpoint that the job resumed from or could resume from."""
     seconds: int | None = None
-    """How long the recovery, or the whole job, took."""
+    """The duration of the recovery, or of the whole job if it has finished."""
 
     @property
     def severity(self) -> Severity:
@@ -59,13 +59,13 @@ class Alert:
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
-    """What one receiver is told at once."""
+    """A batch of alerts that is sent to one receiver in one request."""
 
     receiver: str
     language: str
     alerts: tuple[Alert, ...]
     dropped: int = 0
-    """Alerts that this receiver should have had before and never gets."""
+    """The number of earlier alerts for this receiver that were dropped without being delivered."""
 
     @cached_property
     def display_order(self) -> Sequence[Alert]:

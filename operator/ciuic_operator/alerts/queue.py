@@ -1,7 +1,7 @@
-"""When one receiver is told, and what is dropped: merged, spaced, tried again, bounded. Pure; time is an argument.
+"""A bounded alert queue with batching, rate limiting and retries.
 
-The first alert waits for the length of a window, so that what follows it at once (a restart and its end) comes in one
-message. The same length lies between two messages: 12 a minute, where WeCom and DingTalk take 20 and mute beyond.
+The first alert is delayed by one window so that related alerts, such as a restart and its recovery, share a message.
+Messages are also one window apart. That allows 12 per minute, below the limit of 20 in WeCom and DingTalk.
 """
 
 from collections import Counter
@@ -14,13 +14,13 @@ from .model import Alert
 
 WINDOW_SECONDS = 5.0
 WAITING_DELAY_SECONDS = 60.0
-"""A job that waits is told of when it still waits after this long: autoscalers and busy stores take a while."""
+"""A Waiting alert is only sent if the job is still blocked after this delay, which gives autoscalers time to act."""
 MAX_QUEUED_ALERTS = 200
 """A receiver's queue holds at most this many alerts."""
 MAX_AGE_SECONDS = 3600.0
-"""What could not be delivered for this long is dropped."""
+"""Alerts that remain undelivered for this long are dropped."""
 BACKOFF_SECONDS = (5.0, 300.0)
-"""After the first failure, and at most. A server that names a longer time gets it, up to OLD_SECONDS."""
+"""The initial and maximum retry delay. A longer Retry-After from the server is honored up to MAX_AGE_SECONDS."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Entry:
 class Batch:
     entries: tuple[Entry, ...]
     dropped: int
-    """To be said in the message."""
+    """The number of dropped alerts to report in this message."""
 
     @property
     def alerts(self) -> tuple[Alert, ...]:
@@ -44,7 +44,7 @@ class Batch:
 
 
 def _is_delayed(alert: Alert) -> bool:
-    """Before anybody has to hear of it."""
+    """Return whether the alert is held back because the job may become unblocked without user action."""
     return alert.kind is AlertKind.WAITING and not alert.resolved
 
 
@@ -53,46 +53,45 @@ def _is_waiting_alert(alert: Alert, job_uid: str, resolved: bool) -> bool:
 
 
 class AlertQueue:
-    """What one receiver is still to be told. A batch that was taken must come back by sent, failed or refused."""
+    """Holds the undelivered alerts of one receiver. Every batch taken must be marked as sent, failed or rejected."""
 
     def __init__(self) -> None:
         self._pending: list[Entry] = []
         self._notified_reasons: dict[str, str] = {}
-        """Jobs that wait, as this receiver knows, and for what."""
+        """Maps each job's UID to the reason in the last Waiting alert that this receiver got."""
         self._not_before = 0.0
         self._failures = 0
         self._unreported_drops = 0
         self.dropped = 0
-        """All alerts that were dropped so far."""
+        """The total number of alerts that this queue has dropped."""
 
     def put(self, alert: Alert, now: float) -> None:
         due_at = now + (WAITING_DELAY_SECONDS if _is_delayed(alert) else WINDOW_SECONDS)
         if alert.kind is AlertKind.WAITING:
             notified_reason = self._notified_reasons.get(alert.job_uid)
             firing, resolutions = (self._pop_waiting_alerts(alert.job_uid, resolved) for resolved in (False, True))
-            if (firing or resolutions) and (
-                notified_reason is None if alert.resolved else notified_reason == alert.reason
-            ):
-                return  # nobody heard that it waits; or, as it waits again for the same, that it did not
-            if firing and not alert.resolved:  # for something else than before, and as long
+            current_reason = None if alert.resolved else alert.reason
+            if (firing or resolutions) and (notified_reason == current_reason):
+                return  # The alerts cancel out, so the receiver's view is already correct.
+            if firing and not alert.resolved:  # Only the reason changed, so keep the original due time.
                 due_at = firing[0].due_at
         self._pending.append(Entry(alert, now, due_at))
         self._enforce_limit()
 
     def withdraw(self, job_uid: str) -> None:
-        """The job does not wait any more: nobody needs to hear that it did."""
+        """Cancel the unsent Waiting alert of a job that is no longer blocked."""
         if not any(_is_waiting_alert(entry.alert, job_uid, resolved=True) for entry in self._pending):
             self._notified_reasons.pop(job_uid, None)
         self._pop_waiting_alerts(job_uid, resolved=False)
 
     def _pop_waiting_alerts(self, job_uid: str, resolved: bool) -> list[Entry]:
-        """Takes out, and returns, what was still to be told of its wait, or of the end of one."""
+        """Remove and return a job's queued Waiting alerts, either the firing or the resolved ones."""
         removed = [entry for entry in self._pending if _is_waiting_alert(entry.alert, job_uid, resolved)]
         self._pending = [entry for entry in self._pending if entry not in removed]
         return removed
 
     def due_in(self, now: float) -> float | None:
-        """Seconds until the next message; None when there is nothing to tell."""
+        """Return the seconds until the next message is due, or None if no alerts are queued."""
         if not self._pending:
             return None
         return max(0.0, self._not_before - now, min(entry.due_at for entry in self._pending) - now)
@@ -125,7 +124,7 @@ class AlertQueue:
         self._not_before = now + WINDOW_SECONDS
 
     def mark_failed(self, batch: Batch, now: float, retry_after_seconds: float = 0.0) -> None:
-        """To be tried again, together with what comes meanwhile."""
+        """Requeue a batch after a temporary delivery failure and back off before the next try."""
         self._pending = [*batch.entries, *self._pending]
         self._enforce_limit()
         self._back_off(now, retry_after_seconds)

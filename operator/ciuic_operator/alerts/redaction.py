@@ -1,4 +1,4 @@
-"""A receiver's URL and key, and how they are kept out of logs, errors and metrics. Pure; used by `delivery`, `formats`."""
+"""Validates a receiver's URL and signing key, and redacts them from error messages."""
 
 import base64
 import html
@@ -8,43 +8,45 @@ from urllib.parse import unquote, unquote_plus, urlsplit
 
 MASK = "***"
 MIN_SECRET_CHARACTERS = 5
-"""Shorter parts of a URL (v1, send) are words, not secrets; masking them would make errors unreadable."""
+"""Shorter URL parts, such as v1 or send, are not secrets. Masking them would make errors unreadable."""
 HEADER_SAFE = range(0x21, 0x7F)
 
 
 @dataclass(frozen=True)
 class Secrets:
     url: str = field(repr=False)
-    """Holds the robot's key in its path or query."""
+    """The webhook URL is secret because its path or query contains the bot's access token."""
     key: str = field(default="", repr=False)
-    """Signs, where the receiver asks for it."""
+    """The key for signing requests, if the receiver requires signatures."""
 
 
 def validate_secrets(secrets: Secrets) -> str:
-    """A sentence about what makes them unusable, which does not quote them; empty when nothing does."""
+    """Return an error message if the receiver's URL is unusable, or an empty string. The message never quotes the URL."""
     if not secrets.url:
-        return "its Secret has no key `url`; add one with the whole URL of the robot"
+        return "the receiver's Secret has no key `url`; add it with the full webhook URL"
     try:
         parts = urlsplit(secrets.url)
         host = parts.hostname
         _ = parts.port
     except ValueError:
-        return "the `url` in its Secret is not a URL; copy it again from the chat"
+        return "the `url` in the receiver's Secret is malformed; copy the webhook URL again"
     if parts.scheme not in ("http", "https") or not host or any(ord(c) not in HEADER_SAFE for c in secrets.url):
-        return "the `url` in its Secret is not a URL; it begins with https:// and holds no spaces"
+        return "the `url` in the receiver's Secret must be an HTTP or HTTPS URL with a host and no spaces"
     return ""
 
 
 def redact(text: str, secrets: Secrets) -> str:
-    """The text without anything of the URL but its host, and without the key: in parts, too, and however a server spells them."""
+    """Mask the signing key and all parts of the URL except the host, including their URL, JSON and HTML encodings."""
     longest_first = sorted(_collect_secret_parts(secrets), key=len, reverse=True)
     pattern = "|".join("".join(map(_build_character_pattern, part)) for part in longest_first)
     return re.sub(pattern, MASK, text, flags=re.IGNORECASE) if pattern else text
 
 
 def _build_character_pattern(character: str) -> str:
-    """A pattern for what URLs, JSON and HTML make of it. Atomic: whoever answers chooses the text, and must not choose how long
-    this takes."""
+    """Return a regular expression for a character and its URL, JSON and HTML encodings.
+
+    The group is atomic so that a hostile response cannot cause catastrophic backtracking.
+    """
     if character.isascii() and character.isalnum():
         return character
     code, percent = ord(character), "".join(f"%(?:25)?{byte:02x}" for byte in character.encode(errors="replace"))

@@ -1,6 +1,6 @@
-"""An alert as a person reads it, in one of two languages. Pure; used by `formats`, which only add their markup.
+"""Renders an alert as plain text in English or Chinese.
 
-The message of the operator itself stays as it is, in English: it quotes programs, and people search for such words.
+The status message is never translated, because it quotes program output that users search for.
 """
 
 from collections.abc import Mapping
@@ -15,20 +15,20 @@ from .model import Alert, Severity
 
 @dataclass(frozen=True, kw_only=True)
 class Locale:
-    """One language. Texts in braces are filled by `told`."""
+    """The labels and `str.format` templates for alerts in one language."""
 
     headlines: Mapping[AlertKind, str]
     resolved_headlines: Mapping[AlertKind, str]
-    """Headlines of what has ended."""
+    """The headline templates for resolved alerts."""
     actions: Mapping[AlertKind, str]
-    """What the operator did or does."""
+    """Descriptions of the action that the operator takes for each kind of alert."""
     reason: str
     location: str
     slot: str
     rank: str
     node: str
     separator: str
-    """Between slot, rank and node."""
+    """The separator between the slot, rank and node in an alert's location."""
     action: str
     duration: str
     recovered_in: str
@@ -36,19 +36,19 @@ class Locale:
     impact: str
     lost: str
     not_uploaded: str
-    """Steps that only the pods' memory may still hold."""
+    """The template for completed steps that no checkpoint in S3 covers yet."""
     nothing_lost: str
     diagnostics: str
     details: str
     next: str
     then: str
-    """Between what has to be done first and the command."""
+    """The text that joins a manual prerequisite to the suggested command."""
     many: str
     more: str
     dropped: str
     meanings: Mapping[Reason, str]
     prerequisites: Mapping[Reason, str]
-    """What has to be done before the command, where there is such a thing."""
+    """Translations of the manual steps that users must complete before running a suggested command."""
 
     def describe_reason(self, reason: str) -> str:
         return next((text for known, text in self.meanings.items() if known == reason), "")
@@ -56,16 +56,16 @@ class Locale:
 
 @dataclass(frozen=True, kw_only=True)
 class RenderedAlert:
-    """Plain text in parts. Nothing is escaped yet."""
+    """The parts of an alert as localized, unescaped plain text."""
 
     severity: Severity
     headline: str
     lines: tuple[tuple[str, str], ...] = ()
-    """Label and text."""
+    """The lines below the alert's headline, as (label, text) pairs."""
     details: tuple[str, str] | None = None
-    """Label and text: the longest part, the first to be shortened."""
+    """The status message as a (label, text) pair. It is truncated first if the alert is too long."""
     next: tuple[str, str, str] | None = None
-    """Label, what has to be done first, and the command to type."""
+    """The suggested next step, as (label, manual prerequisite, command)."""
 
     def without_details(self) -> "RenderedAlert":
         return replace(self, lines=(), details=None, next=None)
@@ -76,7 +76,7 @@ def render_alert(alert: Alert, locale: Locale) -> RenderedAlert:
     headline = (locale.resolved_headlines if alert.resolved else locale.headlines)[alert.kind]
     return RenderedAlert(
         severity=alert.severity,
-        headline=headline.format(job=name, reason=alert.reason, took=format_duration(alert.seconds or 0)),
+        headline=headline.format(job=name, reason=alert.reason, duration=format_duration(alert.seconds or 0)),
         lines=tuple(_render_lines(alert, locale)),
         details=(locale.details, alert.message) if alert.message else None,
         next=(locale.next, *_render_remediation(alert, locale)),
@@ -96,10 +96,10 @@ def _render_lines(alert: Alert, locale: Locale) -> list[tuple[str, str]]:
         lines.append((locale.action, action.format(attempt=alert.attempt, restarts=alert.restarts)))
     if alert.seconds is not None:
         template = locale.recovered_in if alert.kind is AlertKind.RECOVERED else locale.ran_for
-        lines.append((locale.duration, template.format(took=format_duration(alert.seconds))))
+        lines.append((locale.duration, template.format(duration=format_duration(alert.seconds))))
     if (lost := alert.lost_steps) is not None:
         text = locale.lost if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else locale.not_uploaded
-        cost = text.format(lost=lost, step=alert.step, kept=alert.checkpoint_step)
+        cost = text.format(lost=lost, step=alert.step, checkpoint=alert.checkpoint_step)
         lines.append((locale.impact, cost if lost else locale.nothing_lost))
     if alert.diagnostics_uri:
         lines.append((locale.diagnostics, alert.diagnostics_uri))
@@ -107,7 +107,7 @@ def _render_lines(alert: Alert, locale: Locale) -> list[tuple[str, str]]:
 
 
 def _render_remediation(alert: Alert, locale: Locale) -> tuple[str, str]:
-    """There is always a command: to look, if nothing else."""
+    """Return the manual prerequisite and suggested command for an alert. The default command shows the job's status."""
     show_status = Remediation(f"kubectl deepseek status {alert.job} -n {alert.namespace}")
     step = show_status
     if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
@@ -121,7 +121,7 @@ def _render_remediation(alert: Alert, locale: Locale) -> tuple[str, str]:
 
 
 def format_duration(seconds: int) -> str:
-    """Two units at most, in signs that both languages read: 42 s, 3 min 5 s, 2 h 10 min, 3 d 4 h."""
+    """Format a duration with at most two units, for example 42 s, 3 min 5 s or 3 d 4 h."""
     for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s")):
         if seconds >= size:
             rest = seconds % size // small

@@ -1,7 +1,4 @@
-"""Sends what one receiver's mailbox holds. One task for each receiver; made and run by `desk`.
-
-Whatever a chat server does, it happens here: a hung, slow or broken one delays its own messages and nothing else.
-"""
+"""Delivers queued alerts over HTTP. Each receiver has its own task, so a slow server only delays its own alerts."""
 
 import asyncio
 import contextlib
@@ -27,23 +24,23 @@ log = logging.getLogger(__name__)
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
 MAX_RESPONSE_BYTES = 4096
-"""Of an answer that are read."""
+"""At most this many bytes of a receiver's response are read."""
 MAX_ERROR_CHARACTERS = 200
-"""Characters of an answer that an error repeats."""
+"""An error message quotes at most this many characters of a receiver's response."""
 
 
 class AlertSender:
     def __init__(self, receiver: Receiver, secret_dir: Path, metrics: Metrics, now: Callable[[], datetime]) -> None:
         self.receiver = receiver
         self._secret_dir = secret_dir
-        """Its Secret, mounted: read for each message, so that a changed or late Secret needs no restart."""
+        """The receiver's mounted Secret is reread for every message, so changing it requires no restart."""
         self._metrics = metrics
         self._now = now
         self._queue = AlertQueue()
         self._wakeup = asyncio.Event()
         self._last_error = ""
         self._dropped = 0
-        """As the metric has it."""
+        """The number of dropped alerts that have already been added to the metric."""
         metrics.receiver(receiver.name)
 
     def put(self, alert: Alert) -> None:
@@ -54,7 +51,7 @@ class AlertSender:
         self._queue.withdraw(job_uid)
 
     async def run(self, session: aiohttp.ClientSession) -> None:
-        """Until it is cancelled."""
+        """Send queued alerts as they become due, until the task is canceled."""
         while True:
             self._wakeup.clear()
             wait = self._queue.due_in(time.monotonic())
@@ -66,7 +63,7 @@ class AlertSender:
             await self.deliver(session)
 
     async def deliver(self, session: aiohttp.ClientSession, *, last: bool = False) -> None:
-        """One message with all that the mailbox gives out."""
+        """Send the next batch of alerts as one message. With `last`, include the alerts that are not due yet."""
         batch = self._queue.take(time.monotonic(), last=last)
         if batch.entries:
             message = Message(
@@ -103,28 +100,28 @@ class AlertSender:
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
             description = f"{type(error).__name__}: {error}".removesuffix(": ")
             return DeliveryResult(Outcome.RETRY, redact(description, secrets)), 0.0
-        except Exception:  # noqa: BLE001 - a mistake of ours must cost no more than this message; logged by _say, redacted
+        except Exception:  # noqa: BLE001 - a bug must only lose this message; the redacted traceback is logged
             return DeliveryResult(Outcome.REJECTED, redact(traceback.format_exc(), secrets)), 0.0
         return DeliveryResult(
             result.outcome, redact(result.error, secrets)[:MAX_ERROR_CHARACTERS]
         ), response.retry_after_seconds
 
     def _report_result(self, result: DeliveryResult) -> None:
-        """A failure is logged when it is new."""
+        """Count a failed delivery, and log the result if it differs from the previous one."""
         if result.outcome is not Outcome.SENT:
             self._metrics.alert_failed(self.receiver.name)
         if result.error == self._last_error:
             return
         if result.outcome is Outcome.SENT:
-            log.info("alerts reach receiver %s again", self.receiver.name)
+            log.info("alert delivery to receiver %s has recovered", self.receiver.name)
         else:
-            then = "tried again later" if result.outcome is Outcome.RETRY else "not tried again"
-            log.warning("alerts for receiver %s are not delivered, %s: %s", self.receiver.name, then, result.error)
+            action = "will retry" if result.outcome is Outcome.RETRY else "will not retry"
+            log.warning("alert delivery to receiver %s failed, %s: %s", self.receiver.name, action, result.error)
         self._last_error = result.error
 
 
 async def _post(session: aiohttp.ClientSession, request: Request) -> Response:
-    # A redirect would carry the message, and a signature, to somebody whom nobody has named.
+    # A redirect would send the message and its signature to a server that was never configured.
     async with session.post(
         request.url,
         data=request.body,
@@ -133,7 +130,7 @@ async def _post(session: aiohttp.ClientSession, request: Request) -> Response:
         timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_SECONDS),
     ) as response:
         body = b""
-        # Some never end their answer: what has come is judged.
+        # Some servers never finish the response, so use what has arrived.
         with contextlib.suppress(TimeoutError, aiohttp.ClientError):
             while len(body) < MAX_RESPONSE_BYTES and (
                 chunk := await response.content.read(MAX_RESPONSE_BYTES - len(body))

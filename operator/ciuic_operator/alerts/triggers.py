@@ -1,6 +1,6 @@
-"""What is worth telling in the change from one persisted status to the next. Pure; called by `desk`.
+"""Derives alerts from the change between two persisted statuses of a job.
 
-A change, not a state: a status that was there before this operator process began has been told by the one before.
+Alerts are edge-triggered, so a restarted operator does not repeat those that its predecessor sent.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -36,7 +36,7 @@ NEEDS_INTERVENTION = frozenset(
         Reason.RUN_OWNED_BY_OTHER_CLUSTER,
     }
 )
-"""With one of these a job that has not ended waits, and mostly waits for ever."""
+"""A job that is waiting for one of these reasons usually stays blocked until a user intervenes."""
 
 CONDITIONS = (
     AlertKind.CHECKPOINT_STALE,
@@ -51,15 +51,15 @@ CONDITIONS = (
     AlertKind.OPERATOR_MISMATCH,
     AlertKind.NETWORK_PARTITION,
 )
-"""Told when the condition of the same name begins to hold, and when it ceases to."""
+"""These alerts fire when the condition of the same name becomes True and resolve when it becomes False."""
 ONE_SHOT_KINDS = (AlertKind.LOG_RULE_TRIGGERED, AlertKind.GPU_FAULT, AlertKind.PRECISION_UNAVAILABLE)
-"""Of which it is no news that they hold no more: other ranks run, or the rule or the pod is gone. What joins is told."""
+"""These alerts fire for each new finding and are never resolved, because a cleared condition does not imply a fix."""
 PER_ATTEMPT_KINDS = (AlertKind.STALLED, AlertKind.AGENT_UNREACHABLE, AlertKind.SLOW_RANK, AlertKind.NETWORK_PARTITION)
-"""They end with it: nothing moves or is heard again by itself."""
+"""These conditions are cleared when an attempt ends, which is not announced as a recovery."""
 
 
 def is_waiting(status: JobStatus) -> bool:
-    """Whether an alert of kind Waiting about this job is still true. A restart, which is told as such, may have the same reason."""
+    """Return whether the job is blocked and needs intervention, as opposed to restarting for the same reason."""
     return (
         status.state not in (*TERMINAL, State.RUNNING)
         and status.reason in NEEDS_INTERVENTION
@@ -68,7 +68,7 @@ def is_waiting(status: JobStatus) -> bool:
 
 
 def is_restarting(status: JobStatus) -> bool:
-    """Whether an alert of kind Restarting about this job is still true: the attempt after a failure does not train yet."""
+    """Return whether the attempt that follows the job's last failure has yet to resume training."""
     failure = status.last_failure
     if failure is None or failure.recovered_seconds is not None or status.attempt != failure.attempt + 1:
         return False
@@ -76,10 +76,10 @@ def is_restarting(status: JobStatus) -> bool:
 
 
 def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]:
-    """`job.status` is what was persisted after `before`."""
+    """Yield the alerts for the change from the status `before` to the job's current status."""
     after = job.status
     alert = _make_alert_factory(job, now)
-    # A script's steps are its own affair.
+    # The operator does not track the steps and checkpoints of a custom script.
     step, committed, restored = None, None, None
     if job.spec.training is not None:
         step = reached(after)
@@ -118,25 +118,25 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
             or previous.reason != current.reason
             or (kind in ONE_SHOT_KINDS and _has_new_finding(previous, current))
         ):
-            # The place is that of the first sentence, which may have been told before.
+            # The location belongs to the first finding, which may already have been reported.
             is_same = previous is not None and kind in ONE_SHOT_KINDS and previous.slot == current.slot
             details = {"message": current.message} if is_same else _get_detail_fields(current)
             yield alert(kind=kind, reason=str(kind), step=step, checkpoint_step=committed, **details)
         elif previous and not current and kind not in ONE_SHOT_KINDS:
-            # What the end of the pods has ended was not put right. Uploads go on until then.
+            # Removing the pods clears a condition without fixing it. Uploads can still recover until then.
             pods_removed = inactive and kind is not AlertKind.CHECKPOINT_STALE
             attempt_ended = after.attempt != before.attempt or not before.ranks_started
             quiet = pods_removed or (attempt_ended and kind in PER_ATTEMPT_KINDS)
             resolution = partial(alert, resolved=True, quiet=quiet, message="")
             yield resolution(kind=kind, reason=str(kind), step=step, checkpoint_step=committed)
     if after.state in TERMINAL and before.state is not after.state:
-        # After a resume the first is anew.
+        # Resuming a job resets start_time, so use the earlier of the two times.
         start_times = (after.start_time, after.goodput.since if after.goodput is not None else None)
         seconds = int(max(seconds_since(start, now) for start in start_times if start is not None))
         if after.state is State.COMPLETE:
             yield alert(kind=AlertKind.COMPLETE, step=step, seconds=seconds)
         else:
-            # Older failures were recovered from: only the one that ended the job says where.
+            # Only the failure that ended the job provides a location. Earlier ones were recovered from.
             location = (
                 _get_failure_fields(failure) if failure is not None and failure.at == after.completion_time else {}
             )
@@ -146,14 +146,14 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
 
 
 def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
-    """The ends of what a job that is deleted has told."""
+    """Yield a resolution for every alert of a deleted job that is still firing."""
     status, policy = job.status, job.spec.run_policy
     kinds = [kind for kind in CONDITIONS if kind not in ONE_SHOT_KINDS and held(status, kind)]
     if is_waiting(status):
         kinds.append(AlertKind.WAITING)
     if is_restarting(status):
         kinds.append(AlertKind.RESTARTING)
-    # Whom its time to live deletes, maybe nobody has looked at yet.
+    # A job deleted by its TTL may not have been noticed yet, so its Failed alert keeps firing.
     if status.state is State.FAILED and policy.ttl_seconds_after_finished is None:
         kinds.append(AlertKind.FAILED)
     for kind in kinds:
@@ -176,7 +176,7 @@ def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:
 
 
 def _find_consecutive_failures(history: Sequence[FailureRecord]) -> list[FailureRecord]:
-    """The failures of which no attempt has recovered in between, the newest last."""
+    """Return the latest series of failures with no recovery between them, oldest first."""
     failures: list[FailureRecord] = []
     for entry in reversed(history):
         if failures and (entry.recovered or entry.attempt != failures[0].attempt - 1):

@@ -1,4 +1,4 @@
-"""What each kind of receiver wants to be sent, and how it says that it took it. Pure; used by `delivery`."""
+"""Request builders and response checks for each type of alert receiver."""
 
 from collections.abc import Callable
 from datetime import datetime

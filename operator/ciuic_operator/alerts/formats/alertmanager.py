@@ -1,4 +1,4 @@
-"""Alertmanager's API v2. What ends there ends by an alert with the same labels and a past `endsAt`. Pure."""
+"""Formats alerts for Alertmanager's API v2. An alert is resolved by resending its labels with a past `endsAt`."""
 
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -14,9 +14,9 @@ from .truncation import LOCALES, escape_markdown
 
 PATH = "/api/v2/alerts"
 RESOLVABLE_LIFETIME = timedelta(hours=24)
-"""Nobody sends an alert again, so each says itself how long it stands. One whose end is told stands until then."""
+"""Firing alerts are never resent, so those that are resolved explicitly need a long expiry time."""
 ONE_SHOT_LIFETIMES = {Severity.WARNING: timedelta(hours=1), Severity.INFO: timedelta(minutes=15)}
-"""All others: longer than the five minutes between two messages about one group of alerts, or nobody would hear of some."""
+"""Alerts without a resolution expire after these times, which exceed Alertmanager's default 5-minute group interval."""
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
@@ -25,14 +25,14 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
 
 
 def build_api_url(url: str) -> str:
-    """The path of the API may be given or left out, below whatever prefix Alertmanager is served."""
+    """Append Alertmanager's API path to the URL unless the URL already ends with it."""
     parts = urlsplit(url)
     path = parts.path.rstrip("/")
     return urlunsplit(parts._replace(path=path if path.endswith(PATH) else path + PATH))
 
 
 def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
-    """What is sent late still stands for its time."""
+    """Convert an alert to Alertmanager's format. Its lifetime starts at delivery, so a delayed alert still fires."""
     locale = LOCALES[language]
     text = render_alert(alert, locale)
     annotations = {"summary": text.headline, "description": alert.message, "reason": alert.reason}
@@ -44,7 +44,7 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
     labels = {
         "alertname": f"DeepSeekJob{alert.kind}",
         "namespace": alert.namespace,
-        # `job` means the scrape job there.
+        # In Prometheus, the label `job` is reserved for the scrape job.
         "deepseekjob": alert.job,
         "severity": str(firing.severity),
     }

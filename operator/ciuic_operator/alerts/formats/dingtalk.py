@@ -1,4 +1,4 @@
-"""The robot of a DingTalk group (钉钉群机器人): markdown, signed by query parameters where the robot asks for it. Pure."""
+"""Formats alerts as Markdown for a DingTalk group bot (钉钉群机器人), optionally signed in the query string."""
 
 import base64
 import hashlib
@@ -14,14 +14,14 @@ from .http import DeliveryResult, Request, Response, check_error_code, encode_js
 from .truncation import Content, escape_markdown, fit_message, format_code, format_rows
 
 LIMIT_BYTES = 18_000
-"""The whole body may have 20,000."""
+"""The text limit leaves a margin below DingTalk's limit of 20,000 bytes per request body."""
 RETRYABLE_CODES = frozenset({-1, 130101, 410100})
-"""System busy, and two numbers for: more than 20 messages in a minute."""
+"""These DingTalk error codes mean that the system is busy or the limit of 20 messages per minute was exceeded."""
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
     content = fit_message(message, lambda content: len(render_markdown(content).encode()), LIMIT_BYTES)
-    # Only numbers in `at` mention anybody; what stands in the text does not.
+    # DingTalk only notifies users listed in `at`, not those mentioned in the text.
     body = {
         "msgtype": "markdown",
         "markdown": {"title": escape_markdown(content.title), "text": render_markdown(content)},

@@ -1,4 +1,4 @@
-"""The custom robot of a Feishu or Lark group (飞书): a post of plain text tags, signed in the body. Pure.
+"""Formats alerts as a plain-text post for a Feishu or Lark group bot (飞书), optionally signed in the body.
 
 A post has no markup, but clients still activate mention tags and bare URLs in it.
 """
@@ -16,9 +16,9 @@ from .http import DeliveryResult, Request, Response, check_error_code, encode_js
 from .truncation import Content, collapse_to_line, defang, fit_message, format_rows
 
 LIMIT_BYTES = 18_000
-"""The whole body may have 20 KB."""
+"""The post limit leaves a margin below Feishu's limit of 20 KB per request body."""
 RETRYABLE_CODES = frozenset({2200, 9499, 11232})
-"""Internal error, too many requests, frequency limit (100 a minute and 5 a second; worse at full and half hours)."""
+"""These Feishu error codes mean an internal error or an exceeded rate limit (100 per minute, 5 per second)."""
 LANGUAGES = {"en": "en_us", "zh": "zh_cn"}
 
 
@@ -30,7 +30,7 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
     }
     if secrets.key:
         stamp = str(int(now.timestamp()))
-        # Their order, not the usual one: the key signs nothing.
+        # Feishu uses the timestamp and secret as the HMAC key, with an empty message.
         digest = hmac.digest(f"{stamp}\n{secrets.key}".encode(), b"", hashlib.sha256)
         body = {"timestamp": stamp, "sign": base64.b64encode(digest).decode(), **body}
     return Request(url=secrets.url, body=encode_json(body))

@@ -1,4 +1,4 @@
-"""One HTTP exchange with a receiver: the request, the answer, and what the answer means. Pure; used by all formats."""
+"""HTTP requests to alert receivers, and the classification of their responses."""
 
 import json
 from collections.abc import Mapping
@@ -31,7 +31,7 @@ class Outcome(Enum):
 class DeliveryResult:
     outcome: Outcome
     error: str = ""
-    """With all of the answer, which may repeat secrets: they are found only where nothing is cut."""
+    """The error text includes the untruncated response, because truncation could hide a secret from redaction."""
 
 
 SENT = DeliveryResult(Outcome.SENT)
@@ -42,7 +42,7 @@ def encode_json(body: Any) -> bytes:
 
 
 def check_http_status(response: Response) -> DeliveryResult:
-    """By the HTTP status alone."""
+    """Classify an alert delivery as sent, retryable or rejected by its HTTP status code."""
     if 200 <= response.status < 300:
         return SENT
     error = f"HTTP {response.status}: {' '.join(response.body.split())}".rstrip(": ")
@@ -54,7 +54,7 @@ def check_http_status(response: Response) -> DeliveryResult:
 def check_error_code(
     response: Response, code_names: tuple[str, ...], retryable_codes: frozenset[int]
 ) -> DeliveryResult:
-    """Chat robots answer 200 whatever happened: a number in the body says what, and 0 is well."""
+    """Classify an alert delivery by the error code in the JSON body, because chat bots return HTTP 200 on errors too."""
     by_status = check_http_status(response)
     try:
         body = json.loads(response.body)
@@ -62,14 +62,14 @@ def check_error_code(
         body = None
     code = next((body[name] for name in code_names if name in body), None) if isinstance(body, dict) else None
     if not isinstance(code, int):
-        # A proxy's or login page's 200 is no proof of anything.
+        # A 200 from a proxy or login page does not prove delivery.
         missing_code = DeliveryResult(
-            Outcome.RETRY, f"no {code_names[0]} in the answer: {' '.join(response.body.split())}"
+            Outcome.RETRY, f"no {code_names[0]} in the response: {' '.join(response.body.split())}"
         )
         return by_status if by_status.outcome is not Outcome.SENT else missing_code
     if code == 0:
         return by_status
     error = f"{code_names[0]} {code}: {' '.join(response.body.split())}"
-    # Gateways before a robot answer with numbers of their own.
+    # A gateway in front of the bot may return its own error codes.
     retryable = code in retryable_codes or by_status.outcome is Outcome.RETRY
     return DeliveryResult(Outcome.RETRY if retryable else Outcome.REJECTED, error)

@@ -1,4 +1,4 @@
-"""A Slack incoming webhook: blocks of mrkdwn, and a text for notifications. Pure."""
+"""Formats alerts for a Slack incoming webhook as mrkdwn blocks with a notification text."""
 
 from datetime import datetime
 from typing import Any
@@ -12,7 +12,7 @@ from .truncation import Content, collapse_to_line, defang, fit_message, format_r
 
 SECTION_CHARACTERS = 3000
 MAX_SECTIONS = 45
-"""A message may have 50 blocks."""
+"""Slack allows at most 50 blocks per message."""
 ICONS = {
     Severity.CRITICAL: ":red_circle:",
     Severity.WARNING: ":large_orange_circle:",
@@ -27,7 +27,7 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
 
 
 def _measure_content(content: Content) -> int:
-    """The longest section; one more than allowed when there are too many of them."""
+    """Return the length of the longest Slack section, or a value above the limit if there are too many sections."""
     sections = render_blocks(content)
     longest = max((len(block["text"]["text"]) for block in sections), default=0)
     return longest if len(sections) <= MAX_SECTIONS else SECTION_CHARACTERS + 1
@@ -55,7 +55,7 @@ def escape_text(text: str) -> str:
 
 
 def _escape_markup(text: str) -> str:
-    """Slack's three entities: with them no <!channel>, <@user> or link comes out of it. A backtick would end a code."""
+    """Escape Slack's control characters and backticks, so that text cannot form mentions, links or code spans."""
     return collapse_to_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
 
 

@@ -1,7 +1,6 @@
-"""Which words of a message fit: whole texts where they do, shorter ones where they do not. Pure; used by the chat formats.
+"""Fits alert messages into the size limits of chat services and escapes untrusted text.
 
-What is too long is shortened as plain text, before a format escapes it and adds its markup. So a cut never falls into a
-character, an escape or a tag.
+Text is truncated before escaping and markup are applied, so a cut never splits a character, escape sequence or tag.
 """
 
 import re
@@ -19,7 +18,7 @@ LOCALES = {"en": ENGLISH, "zh": CHINESE}
 MAX_DETAILED_ALERTS = 5
 """A message shows details for at most this many alerts, and only headlines for the rest."""
 DETAILS_BYTES = (1200, 400, 120)
-"""Tried one after the other."""
+"""An alert's details are truncated to each of these sizes in turn until the message fits."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +26,7 @@ class Content:
     title: str
     alerts: tuple[RenderedAlert, ...]
     notes: tuple[str, ...] = ()
-    """What the message leaves out."""
+    """Notes about alerts that were omitted from the message or dropped earlier."""
     then: str
 
 
@@ -84,7 +83,7 @@ def _build_content(message: Message, locale: Locale, shown: list[RenderedAlert],
 def format_rows(
     alert: RenderedAlert, then: str, escape: Callable[[str], str], code: Callable[[str], str]
 ) -> list[tuple[str, str]]:
-    """Label and text of each line below the headline, the text in a format's own escapes."""
+    """Return the label and escaped text of each line below an alert's headline."""
     result = [(label, escape(text)) for label, text in alert.lines]
     if alert.details is not None:
         label, text = alert.details
@@ -103,7 +102,7 @@ def _truncate_details(alert: RenderedAlert, limit_bytes: int) -> RenderedAlert:
 
 
 def truncate_utf8(text: str, limit_bytes: int) -> str:
-    """At most so many bytes of UTF-8, never half a character."""
+    """Truncate text to at most `limit_bytes` of UTF-8 without splitting a character."""
     data = text.encode()
     if len(data) <= limit_bytes:
         return text
@@ -111,7 +110,7 @@ def truncate_utf8(text: str, limit_bytes: int) -> str:
 
 
 def collapse_to_line(text: str) -> str:
-    """Without line breaks, control and direction marks: what a user's program wrote must not look like ours."""
+    """Replace line breaks and control characters with spaces, so that a job's output cannot forge lines of an alert."""
     return " ".join("".join(c if c.isprintable() else " " for c in text).split())
 
 
@@ -140,16 +139,16 @@ def _defang_host(match: re.Match[str]) -> str:
 
 
 _LOOKALIKES = str.maketrans({"<": "＜", ">": "＞", "[": "［", "]": "］", "`": "ˋ", "*": "＊"})
-"""WeCom's and DingTalk's markdown have no escape character, so signs that mean something become ones that look like it."""
+"""WeCom and DingTalk Markdown has no escape syntax, so special characters are replaced with similar-looking ones."""
 _ENTITY_START = re.compile(r"&(?=#?\w+;)")
 """Markdown decodes HTML entities, which could spell out a URL."""
 
 
 def escape_markdown(text: str) -> str:
-    """For markdown without escapes, behind a label: no mention (<@all>), link, picture or font comes out of it."""
+    """Neutralize mentions, links, images and font tags in inline text for WeCom and DingTalk Markdown."""
     return _ENTITY_START.sub("＆", defang(text)).translate(_LOOKALIKES)
 
 
 def format_code(command: str) -> str:
-    """A command between backticks stays as it is to be typed; it is made of names that Kubernetes has checked."""
+    """Format a command as inline code. It needs no defanging because it only contains names validated by Kubernetes."""
     return f"`{collapse_to_line(command).replace('`', '')}`".replace("<@", "< @")

@@ -1,4 +1,4 @@
-"""A server of your own: each alert as data and as text, signed over time and body where there is a key. Pure."""
+"""Formats alerts as JSON for a generic webhook, with an optional HMAC signature over the timestamp and body."""
 
 import hashlib
 import hmac
@@ -34,7 +34,7 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
 
 
 def _serialize_alert(alert: Alert, locale: Locale) -> dict[str, Any]:
-    """What is not known is left out."""
+    """Convert an alert to the webhook's JSON format, omitting fields that have no value."""
     text = render_alert(alert, locale)
     _, first, command = text.next or ("", "", "")
     fields = {

@@ -1,4 +1,4 @@
-"""The robot of a WeCom group (企业微信群机器人): markdown of at most 4,096 bytes. Pure."""
+"""Formats alerts as Markdown of at most 4,096 bytes for a WeCom group bot (企业微信群机器人)."""
 
 from datetime import datetime
 
@@ -11,9 +11,9 @@ from .truncation import Content, escape_markdown, fit_message, format_code, form
 
 LIMIT_BYTES = 4096
 COLORS = {Severity.CRITICAL: "warning", Severity.WARNING: "warning", Severity.INFO: "info"}
-"""The robot knows three: info is green, comment is grey, warning is orange."""
+"""WeCom supports three font colors: info (green), comment (gray) and warning (orange)."""
 RETRYABLE_CODES = frozenset({-1, 45009, 45033})
-"""System busy, more than 20 messages in a minute, too many at once."""
+"""These WeCom error codes mean that the system is busy or a rate or concurrency limit was exceeded."""
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
