@@ -43,7 +43,7 @@ async def test_pauses_are_no_hangs(
     tokenize([text], tmp_path / "tokens", Options(held_out_every=10, document_lines=20))
     s3 = Gateway(tmp_path / "s3")
     s3.start()
-    pauses = {"INITIAL_BACKOFF_SECONDS": str(pause_seconds), "STEP_SECONDS": str(step_seconds), "OMP_NUM_THREADS": "1"}
+    pauses = {"PAUSE_SECONDS": str(pause_seconds), "STEP_SECONDS": str(step_seconds), "OMP_NUM_THREADS": "1"}
     pods = Pods(job, tmp_path, s3.environment() | pauses, RANK)
 
     def seen() -> dict[str, Any]:
