@@ -1,4 +1,4 @@
-"""When many jobs, or several nodes of one, fail at once: restarts wait, longer each time, and nobody is blamed."""
+"""Tests restart backoff when many jobs, or several nodes of one job, fail together."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -33,18 +33,18 @@ FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_secon
 
 
 FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counts_toward_limit": False, "correlated": True, "step": 0}
-"""A failure that was the site's, in the ledger."""
+"""These fields describe a correlated failure in the failure history."""
 TRIED = status(highest_step=1, failure_history=(FailureRecord.model_validate(FREE | {"reason": "RankKilled"}),))
-"""It failed a minute ago, and was restarted at once."""
+"""This job had a correlated failure a minute ago and was restarted immediately."""
 
 
 def look(now: JobStatus, seconds: float = 0.0, fleet: Fleet = STORM, **fields: Any) -> Plan:
-    """At a job of which a rank was killed."""
+    """Plan a job in which one rank was killed."""
     seen = world(job(now, **fields), PODS, ONE_DEAD, fleet=fleet)
     return planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
 
 
-def test_it_waits_and_goes_on_by_itself() -> None:
+def test_correlated_failure_restarts_after_backoff() -> None:
     held = look(TRIED)
     assert (held.reason, held.status.state, held.status.attempt) == (Reason.CORRELATED_FAILURE, State.RESTARTING, 1)
     assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
@@ -55,22 +55,24 @@ def test_it_waits_and_goes_on_by_itself() -> None:
     )
     again = look(held.status, 5, fleet=Fleet())
     assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == held.status.backoff, (
-        "a calm moment ends no pause"
+        "backoff continues when other jobs stop failing"
     )
     assert not again.urgent
     gone_on = look(held.status, INITIAL_BACKOFF_SECONDS, fleet=Fleet())
     assert (gone_on.reason, gone_on.status.attempt, gone_on.status.backoff) == (Reason.RANK_KILLED, 2, None)
-    assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, "it was not the job's doing"
+    assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, (
+        "the restart is exempt from the limit"
+    )
 
 
-def test_the_first_time_it_is_tried_again_at_once() -> None:
-    """The failures of the others may be their own: a sweep of jobs that are wrong by themselves holds nobody up."""
+def test_first_correlated_failure_restarts_immediately() -> None:
+    """The other failures may be unrelated, such as a broken hyperparameter sweep."""
     plan = look(status())
     assert (plan.reason, plan.status.attempt) == (Reason.RANK_KILLED, 2)
     assert plan.status.budget is None and plan.status.failure_history[-1].correlated
 
 
-def test_a_clock_that_is_put_back_makes_no_pause_longer() -> None:
+def test_setting_the_clock_back_does_not_extend_backoff() -> None:
     held = look(TRIED, LATER)
     assert held.reason is Reason.CORRELATED_FAILURE and look(held.status, fleet=Fleet()).status.attempt == 2
 
@@ -145,25 +147,25 @@ def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
     ("fleet", "waits"),
     [(Fleet(jobs=4, failing=4), False), (Fleet(jobs=50, failing=5), True), (Fleet(jobs=1000, failing=99), False)],
 )
-def test_how_many_are_too_many(fleet: Fleet, waits: bool) -> None:
+def test_correlation_needs_a_minimum_count_and_fraction_of_jobs(fleet: Fleet, waits: bool) -> None:
     assert (look(TRIED, fleet=fleet).reason is Reason.CORRELATED_FAILURE) == waits
 
 
-def test_who_asks_for_a_restart_gets_it() -> None:
+def test_manual_restart_skips_backoff() -> None:
     held = look(TRIED)
     seen = world(replace(job(held.status), restart_asked="now"), PODS, ONE_DEAD, fleet=STORM)
     assert planner.plan(seen).status.attempt == 2
 
 
-def test_a_restart_by_hand_ends_the_pause_of_ranks_that_live() -> None:
-    """They stood still when the pause began; nothing else would end it before they train again."""
+def test_manual_restart_clears_backoff_while_ranks_are_running() -> None:
+    """The ranks were stalled when the backoff began, so there is no rank failure that would clear it."""
     held = look(TRIED).status
     seen = world(replace(job(held), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
     plan = planner.plan(seen)
     assert (plan.reason, plan.status.attempt, plan.status.backoff) == (Reason.RESTART_REQUESTED, 2, None)
 
 
-def test_the_pause_is_no_time_in_which_nobody_saw_the_failure() -> None:
+def test_backoff_does_not_count_as_detection_time() -> None:
     held = look(TRIED).status
     dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
     plan = planner.plan(replace(world(job(held), PODS, dead), now=NOW + timedelta(seconds=60)))
@@ -172,29 +174,29 @@ def test_the_pause_is_no_time_in_which_nobody_saw_the_failure() -> None:
     assert (entry.stages.detect, entry.stages.decide) == (2100, 60000)
 
 
-def test_the_pause_is_part_of_a_recovery_from_what_only_kubernetes_says() -> None:
+def test_recovery_time_of_a_pod_failure_includes_backoff() -> None:
     gone = (pod(0, phase="Failed"), pod(1, phase="Failed"))
     held = planner.plan(world(job(TRIED), gone, fleet=STORM)).status
     plan = planner.plan(replace(world(job(held), gone), now=NOW + timedelta(seconds=60)))
     assert plan.status.failure_history[-1].failed_at == "2026-11-30T12:00:00.000Z"
 
 
-def test_ranks_that_go_on_need_no_restart() -> None:
-    """A store that all jobs read from has stood still, and answers again."""
+def test_ranks_that_recover_during_backoff_are_not_restarted() -> None:
+    """This happens when shared storage returns after an outage."""
     held = look(TRIED)
     seen = world(job(held.status), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
     plan = planner.plan(seen)
     assert (plan.reason, plan.status.state, plan.status.backoff) == (Reason.TRAINING, State.RUNNING, None)
 
 
-def test_a_suspension_ends_the_pause() -> None:
+def test_suspension_clears_backoff() -> None:
     held = look(TRIED).status
     stopped = look(held, runPolicy={"suspend": True})
     assert stopped.reason is Reason.SUSPENDING
-    assert look(stopped.status).status.backoff is None, "what fails later has nothing to do with it"
+    assert look(stopped.status).status.backoff is None, "backoff must not apply to later failures"
 
 
-def test_without_watchdog_the_end_does_not_wait() -> None:
+def test_job_without_watchdog_fails_without_backoff() -> None:
     assert look(status(), watchdog=False).reason is Reason.WATCHDOG_OFF
 
 
@@ -203,16 +205,16 @@ def two_lost(now: JobStatus) -> World:
     return world(job(now, nodes=3), (pod(0, deleting=True), pod(1, deleting=True), pod(2)), {2: trains(2)}, nodes=lost)
 
 
-def test_several_nodes_at_once_are_tried_again_at_once_and_then_later() -> None:
+def test_repeated_multi_node_failure_backs_off() -> None:
     first = planner.plan(two_lost(status()))
     assert (first.reason, first.status.attempt) == (Reason.NODE_LOST, 2)
-    assert first.status.failure_history[-1].node is None and "2 nodes failed at once" in first.message
+    assert first.status.failure_history[-1].node is None and "2 nodes failed at the same time" in first.message
     again = first.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
     held = planner.plan(two_lost(again))
     assert held.reason is Reason.CORRELATED_FAILURE and held.recheck_after == INITIAL_BACKOFF_SECONDS
 
 
-def test_ranks_of_several_nodes_that_fail_for_one_are_one_failure() -> None:
+def test_cascading_rank_failures_are_not_correlated() -> None:
     seen = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
     plan = planner.plan(seen)
     assert plan.status.failure_history[-1].node == "node1" and not plan.status.failure_history[-1].correlated

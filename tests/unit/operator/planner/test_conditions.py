@@ -1,4 +1,4 @@
-"""What is wrong around a job is said on it, once, until it is put right."""
+"""Tests that each warning is reported once and is cleared when its cause is resolved."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -30,21 +30,21 @@ def events(plan: Plan) -> list[str]:
 
 
 @pytest.mark.parametrize("named", [(), ("oncall",)])
-def test_nothing_is_said_when_all_are_known(named: tuple[str, ...]) -> None:
+def test_known_receivers_cause_no_warning(named: tuple[str, ...]) -> None:
     plan = planner.plan(situation(status(), *named))
     assert said(plan) is None and events(plan) == []
 
 
-def test_an_unknown_one_is_said_in_condition_and_event_and_nothing_else_changes() -> None:
+def test_unknown_receiver_warns_without_stopping_training() -> None:
     plan = planner.plan(situation(status(), "oncall", "oncal"))
     held = said(plan)
     assert held is not None and held[0] == "True"
-    assert "names oncal, but namespace team may use only these receivers: oncall;" in held[1]
+    assert "names oncal, but namespace team may use only these receivers: oncall." in held[1]
     assert events(plan) == [held[1]]
     assert plan.status.state is State.RUNNING and plan.reason is Reason.TRAINING and plan.directives
 
 
-def test_it_is_said_once_until_it_changes() -> None:
+def test_warning_event_is_repeated_only_when_its_message_changes() -> None:
     first = planner.plan(situation(status(), "a"))
     again = planner.plan(situation(first.status, "a"))
     assert events(again) == [] and said(again) == said(first)
@@ -54,12 +54,12 @@ def test_it_is_said_once_until_it_changes() -> None:
     assert said(right) == ("False", "") and events(right) == []
 
 
-def test_an_ended_job_is_told_too() -> None:
+def test_finished_job_still_gets_warnings() -> None:
     ended = status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:59Z")
     assert events(planner.plan(situation(ended, "a")))
 
 
-def test_a_pod_that_runs_out_of_something_is_named_once() -> None:
+def test_resource_pressure_is_reported_once() -> None:
     def after(persisted: JobStatus, *short: str) -> tuple[Plan, tuple[str, str]]:
         reports = {0: trains(0), 1: trains(1, resource_pressure=short)}
         plan = planner.plan(world(job(persisted), PODS, reports))
@@ -67,7 +67,7 @@ def test_a_pod_that_runs_out_of_something_is_named_once() -> None:
         return plan, (held.status, held.message)
 
     first, told = after(status(), "has 1 MiB left in /out; make room")
-    assert told == ("True", "pod tiny-1-1 (node node1) has 1 MiB left in /out; make room")
+    assert told == ("True", "Pod tiny-1-1 (node node1) has 1 MiB left in /out; make room.")
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.RESOURCE_PRESSURE]
     assert first.reason is Reason.TRAINING
     again, _ = after(first.status, "has 1 MiB left in /out; make room")
@@ -75,8 +75,8 @@ def test_a_pod_that_runs_out_of_something_is_named_once() -> None:
     assert after(again.status)[1] == ("False", "")
 
 
-def test_where_the_evidence_of_a_failure_lies_is_said_once_when_that_is_known() -> None:
-    """Agents upload it while the ranks start again already."""
+def test_diagnostics_uri_is_reported_once() -> None:
+    """Agents upload diagnostics while the ranks are already restarting."""
     failure = Failure(reason="Hang", message="", attempt=1, at="2026-11-30T11:59:00Z")
     kept = Diagnostics(attempt=1, request_id=1, uri="s3://b/runs/tiny/evidence/a1/slot-00001-1.json")
     failed = status(last_failure=failure, failure_history=ledger(17, reason="Hang"), diagnostics_request_id=1)
@@ -86,11 +86,11 @@ def test_where_the_evidence_of_a_failure_lies_is_said_once_when_that_is_known() 
     assert isinstance(event, EmitEvent) and event.reason is Reason.HANG and kept.uri in event.message
     assert planner.plan(situation.with_status(first.status)).actions == ()
     crashed = failed.model_copy(update={"last_failure": failure.model_copy(update={"reason": "RankKilled"})})
-    assert not planner.plan(situation.with_status(crashed)).actions, "it was kept of a standstill before"
+    assert not planner.plan(situation.with_status(crashed)).actions, "the diagnostics belong to an earlier stall"
 
 
-def test_the_evidence_of_a_failure_is_that_of_its_slot_once_there_is_some() -> None:
-    """Agents upload at their own pace, and the one of the culprit may be the last, or be gone."""
+def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
+    """The suspect slot may upload last, or may disappear afterward."""
     failure = Failure(reason="Hang", message="", slot=1, attempt=1, at="2026-11-30T11:59:00Z")
     places = [f"s3://b/runs/tiny/evidence/a1/slot-0000{slot}-1.json" for slot in (0, 1)]
     kept = [Diagnostics(attempt=1, request_id=1, uri=place) for place in places]
@@ -109,13 +109,13 @@ def test_the_evidence_of_a_failure_is_that_of_its_slot_once_there_is_some() -> N
     assert gone.last_failure is not None and gone.last_failure.diagnostics_uri == places[1]
 
 
-def test_pods_of_another_installation_are_said_once_and_until_they_are_gone() -> None:
+def test_operator_mismatch_is_reported_until_the_pods_are_replaced() -> None:
     there = tuple(pod(slot, hub="wss://there:8443/v1/agent#1") for slot in (0, 1))
     situation = world(job(status()), there, {}, hub="wss://here:8443/v1/agent#2")
     first = planner.plan(situation)
     (condition,) = (c for c in first.status.conditions if c.type == "OperatorMismatch" and c.status == "True")
-    assert "tiny-0-0, tiny-1-1 look for another installation" in condition.message
-    assert "wss://there:8443/v1/agent:" in condition.message
+    assert "tiny-0-0, tiny-1-1 are bound to another installation" in condition.message
+    assert "wss://there:8443/v1/agent." in condition.message
     assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.OPERATOR_MISMATCH]
     assert planner.plan(situation.with_status(first.status)).actions == ()
     here = world(job(first.status), PODS, {0: trains(0), 1: trains(1)})
@@ -123,7 +123,7 @@ def test_pods_of_another_installation_are_said_once_and_until_they_are_gone() ->
 
 
 def unheard(persisted: JobStatus, seconds: float, *slots: int) -> Plan:
-    """Of a job that trains, whose agents the operator does not hear, though their neighbours may."""
+    """Plan a running job in which the agents of `slots` have been disconnected for `seconds`."""
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
     situation = world(job(persisted), pods, {0: trains(0), 1: trains(1)})
     for slot in slots:
@@ -131,14 +131,14 @@ def unheard(persisted: JobStatus, seconds: float, *slots: int) -> Plan:
     return planner.plan(situation)
 
 
-def test_who_is_not_heard_is_said_once_and_nobody_says_that_it_trains() -> None:
+def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> None:
     assert condition(unheard(status(), 59.0, 1), "AgentUnreachable") is None
     first = unheard(status(), 61.0, 1)
     ((reason, message),) = emitted(first)
     assert reason is Reason.AGENT_UNREACHABLE and "pod tiny-1-1 (node node1) for more" in message
-    assert "nobody would see a hang" in message and condition(first, "AgentUnreachable") == ("True", message)
+    assert "hangs cannot be detected" in message and condition(first, "AgentUnreachable") == ("True", message)
     assert (first.reason, first.status.attempt) == (Reason.TRAINING, 1)
-    assert first.message == "1 of 2 ranks are heard to train, attempt 1"
+    assert first.message == "1 of 2 ranks are known to be training (attempt 1)."
     assert emitted(unheard(first.status, 600.0, 1)) == []
     assert "tiny-0-0 (node node0) and others" in emitted(unheard(status(), 61.0, 0, 1))[0][1]
     over = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:59Z")
@@ -147,11 +147,14 @@ def test_who_is_not_heard_is_said_once_and_nobody_says_that_it_trains() -> None:
     since = planner.plan(world(job(first.status), pods, {0: trains(0)}, hub_started_seconds_ago=20.0))
     assert condition(since, "AgentUnreachable") == ("True", message), "a new operator does not know yet"
     again = unheard(first.status, 0.0)
-    assert condition(again, "AgentUnreachable") == ("False", "") and again.message == "all 2 ranks train, attempt 1"
+    assert (
+        condition(again, "AgentUnreachable") == ("False", "")
+        and again.message == "All 2 ranks are training (attempt 1)."
+    )
 
 
 def after_remarks(persisted: JobStatus, *remarks: RankWarning, step: int = 17, skipped: int = 0) -> Plan:
-    """What rank 0 reports of a step, with what it remarked."""
+    """Plan a job whose rank 0 reports the given warnings."""
     first = trains(0, step=step, warnings=remarks, metrics=Metrics(step=step, skipped_steps=skipped))
     return planner.plan(world(job(persisted), PODS, {0: first, 1: trains(1, step=step)}))
 
@@ -165,8 +168,8 @@ def emitted(plan: Plan) -> list[tuple[Reason, str]]:
 
 
 @pytest.mark.parametrize("reason", ["StepSkipped", "LearningRateLowered"])
-def test_what_the_guards_do_is_said_for_128_steps(reason: str) -> None:
-    remark = RankWarning(reason=reason, message="step 17: the loss is nan", step=17)
+def test_guard_warnings_last_128_steps(reason: str) -> None:
+    remark = RankWarning(reason=reason, message="Step 17: the loss is nan.", step=17)
     first = after_remarks(status(), remark, skipped=1)
     assert condition(first, "StepsSkipped") == ("True", remark.message)
     assert emitted(first) == [(Reason.STEPS_SKIPPED, remark.message)]
@@ -176,11 +179,11 @@ def test_what_the_guards_do_is_said_for_128_steps(reason: str) -> None:
     assert condition(again, "StepsSkipped") == ("True", remark.message) and emitted(again) == []
     later = after_remarks(again.status, remark, step=17 + 129, skipped=1)
     assert condition(later, "StepsSkipped") == ("False", "") and emitted(later) == []
-    assert later.status.skipped_steps == 1, "it stays counted"
+    assert later.status.skipped_steps == 1, "the counter is not reset"
 
 
-def test_another_precision_than_asked_for_is_said_until_an_attempt_trains_without() -> None:
-    remark = RankWarning(reason="PrecisionUnavailable", message="fp8 was asked for, which cpu does not have")
+def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
+    remark = RankWarning(reason="PrecisionUnavailable", message="The CPU does not support fp8.")
     first = after_remarks(status(), remark)
     assert condition(first, "PrecisionUnavailable") == ("True", remark.message)
     assert condition(first, "StepsSkipped") is None
@@ -189,14 +192,14 @@ def test_another_precision_than_asked_for_is_said_until_an_attempt_trains_withou
     assert condition(much_later, "PrecisionUnavailable") == ("True", remark.message) and emitted(much_later) == []
     conditions = much_later.status.conditions
     starts = planner.plan(world(job(restarting(conditions=conditions)), PODS, {0: quiet(0, 2), 1: quiet(1, 2)}))
-    assert condition(starts, "PrecisionUnavailable") == ("True", remark.message), "it would be told again"
+    assert condition(starts, "PrecisionUnavailable") == ("True", remark.message), "clearing it would repeat the event"
     trains_now = world(job(status(attempt=2, conditions=conditions)), PODS, {0: trains(0, 2), 1: trains(1, 2)})
     elsewhere = planner.plan(trains_now)
     assert condition(elsewhere, "PrecisionUnavailable") == ("False", "")
 
 
-def test_a_text_without_end_is_cut_and_told_once() -> None:
-    """The API server would refuse the whole status for it."""
+def test_long_warning_is_truncated_and_reported_once() -> None:
+    """An oversized message would make the API server reject the whole status."""
 
     def after(persisted: JobStatus) -> Plan:
         return planner.plan(world(job(persisted), PODS, {0: trains(0), 1: trains(1, resource_pressure=("x" * 5000,))}))
@@ -206,16 +209,16 @@ def test_a_text_without_end_is_cut_and_told_once() -> None:
     assert len(first.actions) == 1 and after(first.status).actions == ()
 
 
-def test_of_one_pod_that_does_not_reach_s3_the_place_is_said() -> None:
+def test_upload_failure_in_one_pod_names_that_pod() -> None:
     pods = tuple(pod(slot) for slot in range(4))
     upload = UploadState(pending=1, failing_seconds=400.0, message="name resolution")
     reports = {slot: trains(slot, upload=upload if slot == 2 else UploadState()) for slot in range(4)}
     first = planner.plan(world(job(status(), nodes=4), pods, reports))
     found = condition(first, "CheckpointStale")
-    assert found is not None and "for 1 of 4 pods (slot 2, pod tiny-2-2, node node2) for 400 s: name" in found[1]
+    assert found is not None and "in 1 of 4 pods (slot 2, pod tiny-2-2, node node2) for 400 s: name" in found[1]
 
 
-def test_a_scheduler_that_counts_nodes_anew_says_nothing_new_of_a_spare() -> None:
+def test_changing_scheduler_counts_do_not_repeat_the_spare_warning() -> None:
     persisted, events = status(), 0
     for nodes in (7, 8, 9):
         why = f"0/120 nodes are available: {nodes} Insufficient memory"
@@ -229,7 +232,7 @@ def test_a_scheduler_that_counts_nodes_anew_says_nothing_new_of_a_spare() -> Non
 
 
 def apart(persisted: JobStatus, *seconds: float) -> World:
-    """For how long each slot has asked the next one in vain."""
+    """Build a world in which each slot has been unable to reach the next one for the given time."""
     nodes = len(seconds)
     seen = {
         slot: trains(slot, peers=(PeerHealth(incarnation=(slot + 1) % nodes, unreachable_seconds=silent_seconds),))
@@ -238,22 +241,22 @@ def apart(persisted: JobStatus, *seconds: float) -> World:
     return world(job(persisted, nodes=nodes), tuple(map(pod, range(nodes))), seen)
 
 
-def test_pods_that_do_not_reach_each_other_are_told_of_before_their_ranks_count_as_hanging() -> None:
+def test_network_partition_is_reported_before_the_hang_timeout() -> None:
     assert condition(planner.plan(apart(status(), 59.0, 59.0)), "NetworkPartition") is None
     first = planner.plan(apart(status(), 61.0, 61.0))
     told = condition(first, "NetworkPartition")
     assert told is not None and told[0] == "True" and "tiny-0-0 (node node0) and tiny-1-1 (node node1)" in told[1]
-    assert first.status.attempt == status().attempt, "and nothing is restarted"
+    assert first.status.attempt == status().attempt, "the job is not restarted"
     assert condition(planner.plan(apart(first.status, 0.5, 0.5)), "NetworkPartition") == ("False", "")
 
 
-def test_of_several_pods_apart_one_pair_is_told_once() -> None:
+def test_partition_warning_keeps_the_first_pair_of_pods() -> None:
     first = planner.plan(apart(status(), 0.0, 0.0, 61.0, 0.0))
     then = planner.plan(apart(first.status, 61.0, 61.0, 63.0, 61.0))
     assert condition(then, "NetworkPartition") == condition(first, "NetworkPartition")
 
 
-def test_after_an_outage_pods_have_time_to_find_each_other() -> None:
+def test_partition_is_not_reported_right_after_agents_reconnect() -> None:
     of = apart(status(), 90.0, 90.0)
     back = {uid: replace(agent, steady_seconds=1.0) for uid, agent in of.agents.items()}
     assert condition(planner.plan(replace(of, agents=back)), "NetworkPartition") is None

@@ -1,4 +1,4 @@
-"""When a job that fails again and again ends or waits, and when it has got somewhere in between."""
+"""Tests crash-loop detection, crash-loop backoff and the restart limit."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -40,16 +40,18 @@ THROWN_BACK = failed(1000, 500, counted=False)
         (tuple(failed(1000 + number, 990, f"error {number % 2}") for number in range(7)), 1007, False),
     ],
     ids=[
-        "the same three times",
+        "three identical failures",
         "with progress",
-        "a lost node threw it back further",
-        "a lost node threw it back no further",
-        "seven different ones",
-        "eight different ones",
+        "node loss restored an older step",
+        "node loss did not restore an older step",
+        "seven different failures",
+        "eight different failures",
         "eight with progress",
     ],
 )
-def test_a_job_that_gets_nowhere_ends(ledger: tuple[FailureRecord, ...], step: int, ends: bool) -> None:
+def test_repeated_failures_without_progress_fail_the_job(
+    ledger: tuple[FailureRecord, ...], step: int, ends: bool
+) -> None:
     error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
     now = status(
         failure_history=ledger,
@@ -64,12 +66,12 @@ def test_a_job_that_gets_nowhere_ends(ledger: tuple[FailureRecord, ...], step: i
 
 
 RAN = status(State.RESTARTING, highest_step=17, failure_history=(failed(17, 16),), start_time="2026-11-30T08:00:00Z")
-"""Its ranks have not got anywhere since the failure."""
+"""This job has made no progress since its last failure."""
 LONG_AGO = failed(17, 16).model_copy(update={"at": "2026-11-30T10:00:00Z"})
 
 
 def stale(now: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: str = "nccl", **fields: Any) -> World:
-    """A rank could not read its data two seconds before."""
+    """Build a world in which a rank failed with a stale file handle two seconds before NOW."""
     error = AgentFailure(
         reason="RankExited",
         message="",
@@ -88,11 +90,12 @@ def goes_on(plan: Plan) -> JobStatus:
     return plan.status.model_copy(update={"ranks_started": True})
 
 
-def test_the_last_try_waits_a_minute() -> None:
+def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
     held = planner.plan(stale(RAN))
     assert (held.reason, held.status.state, held.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
     assert held.message.endswith(
-        "Stale file handle; the same failure came twice without progress: the restart waits until 2026-11-30T12:01:00Z"
+        "Stale file handle. The restart is delayed until 2026-11-30T12:01:00Z"
+        " because the same failure occurred twice without progress."
     )
     assert (
         held.urgent
@@ -102,14 +105,14 @@ def test_the_last_try_waits_a_minute() -> None:
     assert planner.plan(stale(held.status, 59)).recheck_after == 1
     again = planner.plan(stale(held.status, INITIAL_BACKOFF_SECONDS))
     assert (again.status.attempt, again.status.backoff) == (2, None)
-    assert again.status.budget is not None and again.status.budget.used == 1, "it was the job's own"
+    assert again.status.budget is not None and again.status.budget.used == 1, "the restart counts toward the limit"
     stages = again.status.failure_history[-1].stages
     assert stages is not None and (stages.detect, stages.decide) == (2100, 60000)
     ends = planner.plan(stale(goes_on(again), 62))
-    assert ends.reason is Reason.CRASH_LOOP, "it has waited"
+    assert ends.reason is Reason.CRASH_LOOP, "there is only one backoff"
 
 
-def test_who_asks_for_a_restart_does_not_wait() -> None:
+def test_manual_restart_skips_crash_loop_backoff() -> None:
     seen = stale(planner.plan(stale(RAN)).status, 5)
     assert planner.plan(replace(seen, job=replace(seen.job, restart_asked="now"))).status.attempt == 2
 
@@ -117,25 +120,25 @@ def test_who_asks_for_a_restart_does_not_wait() -> None:
 @pytest.mark.parametrize(
     ("why", "before", "fields"),
     [
-        ("it has never got anywhere", {"highest_step": 0, "failure_history": (failed(0, 0),)}, {"step": 0}),
-        ("it got further in between", {}, {"step": 18}),
-        ("another failure", {}, {"fingerprint": "cuda"}),
-        ("the first one", {"failure_history": ()}, {}),
-        ("a script that failed alike long ago", {"failure_history": (LONG_AGO,)}, {"command": ["x"]}),
+        ("the job never made progress", {"highest_step": 0, "failure_history": (failed(0, 0),)}, {"step": 0}),
+        ("progress between the failures", {}, {"step": 18}),
+        ("a different failure", {}, {"fingerprint": "cuda"}),
+        ("the first failure", {"failure_history": ()}, {}),
+        ("a script with the same failure long ago", {"failure_history": (LONG_AGO,)}, {"command": ["x"]}),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_all_others_are_made_at_once(why: str, before: dict[str, Any], fields: dict[str, Any]) -> None:
+def test_other_failures_restart_without_backoff(why: str, before: dict[str, Any], fields: dict[str, Any]) -> None:
     assert planner.plan(stale(RAN.model_copy(update=before), **fields)).status.attempt == 2, why
 
 
-def test_a_script_that_has_run_for_long_waits_too() -> None:
+def test_script_past_minimum_uptime_backs_off() -> None:
     script = RAN.model_copy(update={"highest_step": 0, "min_uptime_reached": True, "failure_history": (failed(0, 0),)})
     assert planner.plan(stale(script, step=0, command=["x"])).status.backoff is not None
 
 
-def test_a_budget_from_a_time_to_come_is_none() -> None:
-    """The clock was put back since."""
+def test_restarts_with_future_timestamps_do_not_count() -> None:
+    """Future timestamps appear when the clock is set back."""
     spent = status(budget=RestartBudget(times=("2026-12-01T12:00:00Z",) * 10))
     after = planner.plan(world(job(spent), PODS, {0: ended(0, 1), 1: trains(1)})).status
     assert after.state is State.RESTARTING and after.budget == RestartBudget(times=("2026-11-30T12:00:00Z",))

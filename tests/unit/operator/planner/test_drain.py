@@ -1,4 +1,4 @@
-"""A pod that has to go: when its last checkpoint is waited for, and when nothing can come of it."""
+"""Tests when a restart waits for the final checkpoint of a terminating pod."""
 
 from datetime import timedelta
 from typing import Any
@@ -31,7 +31,7 @@ EVICTED: dict[str, Any] = {"deleting": True, "status_reason": "EvictionByEvictio
 
 
 def ending(first: Report, second: Report | None, silent_seconds: float = 0.1, **state: Any) -> World:
-    """Slot 1 is asked to end, and its agent says this."""
+    """Build a world in which the pod of slot 1 is terminating, with one report per slot."""
     seen = world(job(status()), (pod(0), pod(1, **(state or EVICTED))), {0: first})
     uid = "pod-1-1"
     agent = Agent(pod_uid=uid, report=second, connected=True, heard_seconds_ago=silent_seconds) if second else None
@@ -51,9 +51,9 @@ def standing(slot: int, seconds: float, phase: str = "step") -> Report:
         ending(ended(0, STOPPED), None),
         ending(ended(0, STOPPED), ended(1, STOPPED, terminating=True), phase="Running"),
     ],
-    ids=["asked", "deleted by hand", "the others still upload", "it has gone before them", "its node shuts down"],
+    ids=["evicted", "deleted manually", "peer still uploading", "pod exited before its peer", "node shutdown"],
 )
-def test_a_last_checkpoint_is_waited_for(of: World) -> None:
+def test_restart_waits_for_the_final_checkpoint(of: World) -> None:
     plan = planner.plan(of)
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
 
@@ -78,23 +78,23 @@ def test_a_last_checkpoint_is_waited_for(of: World) -> None:
         ),
     ],
     ids=[
-        "it is there",
-        "and its pod gone",
+        "checkpoint uploaded",
+        "checkpoint uploaded and pod gone",
         "the pod is gone",
-        "silent",
+        "missed heartbeats",
         "a rank hangs",
         "nothing to save",
         "a rank failed",
-        "it is there, and a node shuts down",
+        "checkpoint uploaded during node shutdown",
     ],
 )
-def test_the_job_goes_on_when_nothing_more_can_come_of_it(of: World, reason: Reason) -> None:
+def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(of: World, reason: Reason) -> None:
     plan = planner.plan(of)
     assert (plan.reason, plan.status.attempt, plan.status.restarts.disruption) == (reason, 2, 1)
 
 
 @pytest.mark.parametrize("heard", [(), (0,), (1,)])
-def test_a_new_operator_waits_for_the_agents_of_pods_that_end(heard: tuple[int, ...]) -> None:
+def test_restarted_operator_waits_for_terminating_agents(heard: tuple[int, ...]) -> None:
     of = ending(trains(0), trains(1))
     agents = {pod.uid: of.agents[pod.uid] for pod in of.pods if pod.slot in heard}
     plan = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=1.0))
@@ -103,7 +103,7 @@ def test_a_new_operator_waits_for_the_agents_of_pods_that_end(heard: tuple[int, 
     assert (late.reason, late.status.attempt) == (Reason.POD_EVICTED, 2)
 
 
-def test_a_job_that_is_resumed_waits_for_the_last_checkpoint_of_a_pod_that_ends() -> None:
+def test_resume_waits_for_the_final_checkpoint_of_a_terminating_pod() -> None:
     stops = job(status(State.SUSPENDING, reason="Suspending"))
     plan = planner.plan(replace(ending(trains(0), trains(1)), job=stops))
     assert (plan.status.state, plan.status.attempt) == (State.SUSPENDING, 1)
@@ -113,8 +113,8 @@ def test_a_job_that_is_resumed_waits_for_the_last_checkpoint_of_a_pod_that_ends(
         assert planner.plan(replace(of, job=stops)).status.attempt == 2
 
 
-def test_a_script_that_ends_well_because_it_was_asked_to_has_not_done_its_work() -> None:
-    """`on SIGTERM: save(); sys.exit(0)` is what most do. Its node shuts down, and the API server does not know yet."""
+def test_script_that_exits_zero_on_sigterm_is_not_complete() -> None:
+    """Many scripts save and exit with code 0 on SIGTERM. The API server does not know about the node shutdown yet."""
     asked = ended(0, 0, terminating=True, uploads_done=True)
     of = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: asked})
     assert planner.plan(of).status.state is State.RUNNING
@@ -124,7 +124,7 @@ def test_a_script_that_ends_well_because_it_was_asked_to_has_not_done_its_work()
     assert planner.plan(done).status.state is State.COMPLETE
 
 
-def test_a_pod_with_more_time_to_end_has_it_for_longer_steps() -> None:
+def test_longer_grace_period_allows_a_longer_final_step() -> None:
     of = ending(standing(0, 290.0), trains(1))
     long = job(status(), podTemplate={"spec": {"terminationGracePeriodSeconds": 600}})
     plan = planner.plan(replace(of, job=long))
@@ -133,8 +133,8 @@ def test_a_pod_with_more_time_to_end_has_it_for_longer_steps() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "reason"), [(10.0, Reason.DRAINING), (31.0, Reason.POD_EVICTED)])
-def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason: Reason) -> None:
-    """It does not tell that it moves; since its end it prints nothing."""
+def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, reason: Reason) -> None:
+    """The script reports no progress, so the time since its last output is used."""
     rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, no_output_seconds=seconds)
     assert planner.plan(ending(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
 
@@ -143,9 +143,7 @@ def test_the_shards_of_a_script_are_waited_for_no_longer(seconds: float, reason:
     ("watchdog", "mode", "reason"),
     [(True, "Restart", Reason.DRAINING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
 )
-def test_a_pod_stays_on_a_leaving_node_where_living_ranks_are_left_alone(
-    watchdog: bool, mode: str, reason: Reason
-) -> None:
+def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: str, reason: Reason) -> None:
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
     of = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
     seen = world(of, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
@@ -160,10 +158,10 @@ def test_a_pod_stays_on_a_leaving_node_where_living_ranks_are_left_alone(
         (pod(1, **EVICTED), {"cordoned": True}, True),
         (pod(1, **EVICTED), {}, False),
     ],
-    ids=["it goes", "cordoned", "cordoned and drained", "evicted for another reason"],
+    ids=["termination taint", "cordoned", "cordoned and drained", "evicted for another reason"],
 )
-def test_no_pod_returns_to_a_node_that_is_about_to_go(pod_1: Pod, node: dict[str, Any], kept_off: bool) -> None:
-    """A job that tolerates all taints could, and would leave it again, and return."""
+def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], kept_off: bool) -> None:
+    """Otherwise a job that tolerates all taints would be scheduled there and drained repeatedly."""
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
     seen = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
     left = planner.plan(seen).status
@@ -176,16 +174,14 @@ def test_no_pod_returns_to_a_node_that_is_about_to_go(pod_1: Pod, node: dict[str
     nowhere = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made.now)
     late = replace(made, pods=(pod(0), nowhere), now=made.now + timedelta(seconds=60))
     plan = planner.plan(late)
-    assert plan.reason is Reason.UNSCHEDULABLE and plan.message.endswith("it keeps off node1")
+    assert plan.reason is Reason.UNSCHEDULABLE and "(excluded nodes: node1)" in plan.message
     another = {"node1": Node(name="node1", ready=True, unreachable=False)}
     for nodes in ({}, another):
-        assert planner.plan(replace(late, nodes=nodes)).status.excluded_nodes == (), (
-            "it is gone, or another has its name"
-        )
+        assert planner.plan(replace(late, nodes=nodes)).status.excluded_nodes == (), "the node was removed or replaced"
 
 
-def test_more_nodes_about_to_go_than_the_status_has_room_for_are_left_at_once() -> None:
-    """Ranks would start on the rest, and be stopped again."""
+def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None:
+    """Otherwise ranks would start on the remaining nodes and be stopped again."""
     slots = range(40)
     taint = "karpenter.sh/disrupted"
     nodes = {f"node{n}": Node(name=f"node{n}", ready=True, unreachable=False, leaving=taint) for n in slots}

@@ -1,4 +1,4 @@
-"""The newest checkpoint is in the pods' memory alone, and one of them has to go while no rank runs: nothing is lost for it."""
+"""Tests that a memory-only snapshot is uploaded before a pod is deleted while no ranks are running."""
 
 from datetime import timedelta
 from typing import Any
@@ -45,13 +45,13 @@ MEMORY = ObservedCheckpoint(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30
 
 
 def prepares(persisted: JobStatus, suspend: bool = False, **fields: Any) -> World:
-    """All ranks are gone, and every pod has checkpoint 90 in its memory. `fields` are of both reports."""
+    """Build a world with no running ranks and snapshot 90 in every pod. `fields` apply to both reports."""
     reports = {slot: quiet(slot, 2, **({"local_checkpoints": HELD} | fields)) for slot in (0, 1)}
     return world(job(persisted, runPolicy={"suspend": suspend}), PODS, reports)
 
 
 def saved(of: World) -> World:
-    """Slot 0 has committed what was asked for."""
+    """Advance the world until slot 0 has committed the requested snapshot."""
     first = quiet(0, 2, local_checkpoints=HELD, run=run_state(2, manifests=(HELD[0],)), uploads_done=True)
     second = quiet(1, 2, local_checkpoints=HELD, uploads_done=True)
     return replace(world(of.job, PODS, {0: first, 1: second}), now=of.now + timedelta(seconds=5))
@@ -70,10 +70,10 @@ AVOIDS = restarting(
 )
 
 
-def test_a_pod_leaves_its_node_once_what_it_holds_is_in_s3() -> None:
+def test_pod_on_an_excluded_node_is_replaced_after_the_flush() -> None:
     before = prepares(AVOIDS)
     plan = planner.plan(before)
-    assert plan.reason is Reason.SAVING_CHECKPOINT and plan.message.endswith("before pod tiny-1-1 goes")
+    assert plan.reason is Reason.SAVING_CHECKPOINT and plan.message.endswith("before pod tiny-1-1 is replaced.")
     assert asked(plan) == {HELD[0]} and not deletes("tiny-1-1")(plan)
     after = planner.plan(saved(follow(before, plan)))
     assert deletes("tiny-1-1")(after) and after.status.last_committed is not None
@@ -81,8 +81,8 @@ def test_a_pod_leaves_its_node_once_what_it_holds_is_in_s3() -> None:
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
-def test_it_stays_where_s3_takes_nothing(by_hand: bool) -> None:
-    """The ranks start in it once more, rather than anew at step 0 or at a checkpoint of yesterday."""
+def test_pod_is_kept_while_uploads_fail(by_hand: bool) -> None:
+    """Reusing the pod is better than restarting from step 0 or from an old checkpoint."""
     stale = AVOIDS.model_copy(update={"conditions": (STALE,), "excluded_nodes": () if by_hand else (SUSPECT,)})
     fails = UploadState(pending=1, failing_seconds=900.0, message="timeout")
     of = prepares(stale, upload=fails)
@@ -92,27 +92,27 @@ def test_it_stays_where_s3_takes_nothing(by_hand: bool) -> None:
     assert plan.status.restored is not None and plan.status.restored.step == 90
 
 
-def test_while_s3_takes_parts_of_a_large_one_the_pod_is_waited_for() -> None:
+def test_flush_waits_while_a_large_upload_makes_progress() -> None:
     takes = UploadState(pending=1, failing_seconds=900.0, progressing=True)
     assert planner.plan(prepares(AVOIDS, upload=takes)).reason is Reason.SAVING_CHECKPOINT
 
 
-def test_where_no_rank_can_run_s3_is_waited_for() -> None:
+def test_unhealthy_pod_waits_for_s3() -> None:
     stale = AVOIDS.model_copy(update={"conditions": (STALE,)})
     of = prepares(stale, upload=UploadState(pending=1, failing_seconds=900.0), gpu_faults=(GpuFault(gpu=0, xid=79),))
     plan = planner.plan(of)
-    assert plan.reason is Reason.WAITING_FOR_STORE and "pod tiny-1-1 can run no ranks" in plan.message
+    assert plan.reason is Reason.WAITING_FOR_STORE and "Pod tiny-1-1 is unhealthy" in plan.message
     assert not plan.status.ranks_started and asked(plan) == {HELD[0]}
 
 
-def test_what_a_pod_beside_a_broken_gpu_holds_is_in_s3_before_somebody_reboots_its_node() -> None:
+def test_gpu_fault_flushes_the_snapshot_before_the_node_is_rebooted() -> None:
     plan = planner.plan(prepares(restarting(highest_step=95), gpu_faults=(GpuFault(gpu=3, recovery=2),)))
     assert plan.reason is Reason.GPU_FAULT and "reboot the node" in plan.message and asked(plan) == {HELD[0]}
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["of the site", "before the last try"])
-def test_a_pod_that_is_drained_during_a_pause_takes_no_copy_with_it(again: bool) -> None:
-    """The pause before a last try ends with it: its pod was deleted, which is another failure."""
+@pytest.mark.parametrize("again", [False, True], ids=["correlated backoff", "crash-loop backoff"])
+def test_drain_during_backoff_flushes_the_snapshot(again: bool) -> None:
+    """The pod deletion is a different failure, so it also ends crash-loop backoff."""
     pause = RestartBackoff(
         since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z", message="x", repeated_failure=again
     )
@@ -122,11 +122,11 @@ def test_a_pod_that_is_drained_during_a_pause_takes_no_copy_with_it(again: bool)
     assert plan.reason is (Reason.POD_DELETED if again else Reason.CORRELATED_FAILURE)
     assert (plan.status.backoff is None, plan.status.attempt) == (again, 2 if again else 1)
     assert asked(plan) == {HELD[0]}
-    assert not plan.directives[PODS[1].uid].run, "no rank starts there any more"
+    assert not plan.directives[PODS[1].uid].run, "a terminating pod starts no ranks"
 
 
-def test_a_pod_in_which_ranks_got_nowhere_twice_is_not_tried_until_the_job_fails() -> None:
-    """A third failure without progress would end the job, with a free node beside it."""
+def test_pod_is_not_reused_after_two_failures_without_progress() -> None:
+    """A third failure would fail the job although another node is free."""
     twice = AVOIDS.model_copy(update={"failure_history": ledger(95, 95)})
     stale = twice.model_copy(update={"conditions": (STALE,)})
     plan = planner.plan(prepares(stale, upload=UploadState(pending=1, failing_seconds=900.0, message="timeout")))
@@ -137,7 +137,7 @@ def test_a_pod_in_which_ranks_got_nowhere_twice_is_not_tried_until_the_job_fails
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
-def test_a_pod_whose_container_does_not_start_saves_nothing(by_hand: bool) -> None:
+def test_flush_does_not_wait_for_a_container_that_cannot_start(by_hand: bool) -> None:
     of = prepares(AVOIDS.model_copy(update={"excluded_nodes": () if by_hand else (SUSPECT,)}))
     pods = (PODS[0], replace(PODS[1], waiting_reason="CrashLoopBackOff", running_since=None, restarts=7))
     of = replace(of, pods=pods, job=replace(of.job, avoid_nodes=("node1",) if by_hand else ()))
@@ -151,21 +151,21 @@ def test_a_pod_whose_container_does_not_start_saves_nothing(by_hand: bool) -> No
 
 
 @pytest.mark.parametrize("slot", [0, 1])
-def test_a_pod_that_is_drained_while_no_rank_runs_is_replaced_once_what_it_holds_is_in_s3(slot: int) -> None:
+def test_idle_drained_pod_is_replaced_after_the_flush(slot: int) -> None:
     before = drained(prepares(restarting(highest_step=95, state_since="2026-11-30T11:59:58Z")), slot)
     plan = planner.plan(before)
     assert plan.reason is Reason.SAVING_CHECKPOINT and not creates(2)(plan)
     assert asked(plan) == {HELD[0]} and {one.slot for one in plan.directives.values() if one.claim} == {0}
     after = planner.plan(drained(saved(follow(before, plan)), slot))
     assert creates(2)(after) and after.status.last_committed is not None and after.status.last_committed.step == 90
-    assert creates(2)(planner.plan(silent_pod(before, slot))), "with the pod its memory is gone"
+    assert creates(2)(planner.plan(silent_pod(before, slot))), "the snapshot is lost with the pod"
 
 
 def silent_pod(of: World, slot: int) -> World:
     return replace(of, agents={uid: agent for uid, agent in of.agents.items() if uid != PODS[slot].uid})
 
 
-def test_an_operator_that_hears_nobody_yet_lets_no_copy_go() -> None:
+def test_restarted_operator_keeps_pods_that_may_hold_snapshots() -> None:
     peers = {"path": "s3://ckpt/runs", "run": "a/b", "memory": {"peers": 1}}
     held = AVOIDS.model_copy(update={"last_checkpoint": MEMORY, "last_committed": committed(1)})
     of = world(job(held, nodes=3, checkpoint=peers), PODS, {}, hub_started_seconds_ago=1.0)
@@ -173,7 +173,7 @@ def test_an_operator_that_hears_nobody_yet_lets_no_copy_go() -> None:
     assert not deletes("tiny-1-1")(plan) and plan.status.last_checkpoint == MEMORY
 
 
-def test_a_copy_in_the_neighbours_memory_is_enough() -> None:
+def test_peer_replica_makes_the_flush_unnecessary() -> None:
     reports = {
         0: quiet(0, 2, local_checkpoints=HELD, replica_checkpoints=HELD),
         1: quiet(1, 2, local_checkpoints=HELD, replica_checkpoints=HELD),
@@ -181,22 +181,20 @@ def test_a_copy_in_the_neighbours_memory_is_enough() -> None:
     assert deletes("tiny-1-1")(planner.plan(world(job(AVOIDS), PODS, reports)))
 
 
-def test_suspended_before_ranks_run_again() -> None:
+def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
     before = prepares(restarting(highest_step=95), suspend=True)
     first = planner.plan(before)
     assert first.status.state is State.SUSPENDING and asked(first) == {HELD[0]}
     plan = planner.plan(follow(before, first))
-    assert "checkpoint 90.a1, which is in the pods' memory alone, is uploaded" in plan.message
+    assert "Checkpoint 90.a1 exists only in memory. Uploading it" in plan.message
     assert not deletes("tiny-0-0", "tiny-1-1")(plan)
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(saved(follow(before, plan))))
     late = planner.plan(follow(before, plan, 301.0))
-    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not in S3 within 301 s" in late.message
+    assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not uploaded to S3 within 301 s" in late.message
 
 
-def test_suspended_while_failed_ranks_wait_for_the_site() -> None:
-    pause = RestartBackoff(
-        until="2026-11-30T12:10:00Z", message="9 of 20 jobs have failed of late", exempt_from_limit=True
-    )
+def test_suspension_during_backoff_flushes_the_snapshot() -> None:
+    pause = RestartBackoff(until="2026-11-30T12:10:00Z", message="9 of 20 jobs failed recently", exempt_from_limit=True)
     paused = status(State.RESTARTING, reason="CorrelatedFailure", highest_step=95, backoff=pause)
     dead = {slot: ended(slot, 1, step=95, local_checkpoints=HELD, uploads_done=True) for slot in (0, 1)}
     before = world(job(paused, runPolicy={"suspend": True}), PODS, dead)
@@ -205,12 +203,12 @@ def test_suspended_while_failed_ranks_wait_for_the_site() -> None:
     assert asked(first) == asked(plan) == {HELD[0]} and not deletes("tiny-0-0", "tiny-1-1")(plan)
 
 
-def test_ranks_that_live_write_a_last_checkpoint_themselves() -> None:
+def test_no_flush_is_requested_while_ranks_are_running() -> None:
     running = {slot: trains(slot, local_checkpoints=HELD) for slot in (0, 1)}
     assert asked(planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, running))) == {None}
 
 
-def test_what_a_failed_job_has_in_memory_is_saved_for_whoever_applies_it_again() -> None:
+def test_failed_job_flushes_its_snapshot() -> None:
     dead = {0: trains(0, local_checkpoints=HELD), 1: ended(1, 1, local_checkpoints=HELD)}
     before = world(job(status(highest_step=95), watchdog=False), PODS, dead)
     plan = planner.plan(before)
@@ -221,7 +219,7 @@ def test_what_a_failed_job_has_in_memory_is_saved_for_whoever_applies_it_again()
     assert deletes("tiny-1-1")(planner.plan(follow(later, plan, 300.0))), "it has nothing to upload, and lingers"
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(follow(later, plan, 331.0)))
     anew = replace(follow(later, plan, 100.0), agents={}, hub_started_seconds_ago=1.0)
-    assert deletes()(planner.plan(anew)), "an operator that has just started has heard nobody yet"
+    assert deletes()(planner.plan(anew)), "the agents have not reconnected yet"
     dated = replace(later.job, spec=job(runPolicy={"ttlSecondsAfterFinished": 10}).spec)
     assert not any(
         isinstance(one, DeleteJob)
@@ -229,8 +227,8 @@ def test_what_a_failed_job_has_in_memory_is_saved_for_whoever_applies_it_again()
     )
 
 
-def test_a_damaged_checkpoint_is_not_saved() -> None:
-    """Whoever applies the job again would start from it."""
+def test_corrupt_snapshot_is_not_flushed() -> None:
+    """A resubmitted job would otherwise resume from it."""
     found = RestoreFailure(checkpoint=HELD[0], message="it differs from what was saved")
     ranks = {0: trains(0, local_checkpoints=HELD), 1: ended(1, 1, local_checkpoints=HELD, restore_failed=found)}
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, ranks))
@@ -240,14 +238,14 @@ def test_a_damaged_checkpoint_is_not_saved() -> None:
 
 
 @pytest.mark.parametrize(("to_step", "reason"), [(None, Reason.DIVERGED), (80, Reason.WATCHDOG_OFF)])
-def test_a_model_that_went_wrong_is_not_saved(to_step: int | None, reason: Reason) -> None:
+def test_diverged_model_is_not_flushed(to_step: int | None, reason: Reason) -> None:
     asks = Rollback(message="the loss stays high", to_step=to_step)
     wrong = {slot: trains(slot, local_checkpoints=HELD, rollback=asks) for slot in (0, 1)}
     plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, wrong))
     assert plan.reason is reason and asked(plan) == {None}
 
 
-def test_slow_uploads_are_waited_for() -> None:
+def test_flush_waits_for_slow_uploads() -> None:
     slow = AVOIDS.model_copy(update={"conditions": (STALE,)})
     plan = planner.plan(prepares(slow, upload=UploadState(pending=1, waiting_seconds=90.0)))
     assert plan.reason is Reason.SAVING_CHECKPOINT and asked(plan) == {HELD[0]}
@@ -257,8 +255,8 @@ def starting(slot: int) -> Report:
     return trains(slot, 2, local_checkpoints=HELD, ranks=(RankState(rank=slot, phase=Phase.RESTORE),))
 
 
-def test_a_node_that_is_about_to_go_is_left_after_a_step() -> None:
-    """Ranks that still load what is in memory would write no last checkpoint."""
+def test_drain_waits_for_the_first_step() -> None:
+    """Ranks that are still restoring a snapshot cannot write a final checkpoint."""
     restored = CheckpointRef(step=90, attempt=1)
     lineage = (LineageLink(attempt=1), LineageLink(attempt=2, parent=1, restored=restored))
     now = status(State.RESTARTING, 2, reason="Restoring", restored=restored, lineage=lineage)
@@ -270,20 +268,20 @@ def test_a_node_that_is_about_to_go_is_left_after_a_step() -> None:
     assert planner.plan(moves).reason is Reason.DRAINING
 
 
-def test_before_ranks_run_such_a_node_is_left_once_all_is_in_s3() -> None:
+def test_idle_pod_leaves_a_terminating_node_after_the_flush() -> None:
     before = replace(prepares(restarting(highest_step=95, state_since="2026-11-30T11:59:58Z")), nodes=LEAVES)
     plan = planner.plan(before)
     assert plan.reason is Reason.SAVING_CHECKPOINT and asked(plan) == {HELD[0]}
     assert deletes("tiny-1-1")(planner.plan(replace(saved(follow(before, plan)), nodes=LEAVES)))
 
 
-def test_what_s3_has_is_not_asked_for() -> None:
+def test_committed_checkpoint_is_not_flushed_again() -> None:
     of = restarting(highest_step=95, excluded_nodes=(SUSPECT,), last_committed=committed(90))
     plan = planner.plan(prepares(of))
     assert deletes("tiny-1-1")(plan) and asked(plan) == {None}
 
 
-def test_a_new_operator_does_not_take_silence_for_nothing_to_save() -> None:
+def test_suspension_waits_for_agents_after_an_operator_restart() -> None:
     suspending = status(
         State.SUSPENDING, 2, ranks_started=False, parent=1, lineage=AVOIDS.lineage, last_checkpoint=MEMORY
     )
@@ -292,22 +290,22 @@ def test_a_new_operator_does_not_take_silence_for_nothing_to_save() -> None:
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(replace(of, hub_started_seconds_ago=16.0)))
 
 
-def test_s3_has_its_time_from_its_return_on() -> None:
-    """It was away for longer than a pod is waited for."""
+def test_flush_timeout_restarts_when_s3_recovers() -> None:
+    """The outage lasted longer than the flush timeout."""
     back = STALE.model_copy(update={"status": "False", "last_transition_time": "2026-11-30T11:59:50Z"})
     of = AVOIDS.model_copy(update={"conditions": (back,), "state_since": "2026-11-30T11:00:00Z", "failure_history": ()})
     assert planner.plan(prepares(of)).reason is Reason.SAVING_CHECKPOINT
 
 
-def test_a_pod_that_nobody_hears_holds_up_no_other() -> None:
+def test_flush_does_not_wait_for_an_unreachable_pod() -> None:
     of = prepares(AVOIDS)
     pods = (pod(0, running_since=of.now - timedelta(hours=1)), PODS[1])
     plan = planner.plan(silent(replace(of, pods=pods), 0, 61.0))
     assert plan.reason is Reason.AGENT_UNREACHABLE
 
 
-def test_all_nodes_that_are_about_to_go_are_left_at_once() -> None:
-    """And the one with failures is not forgotten for them."""
+def test_all_terminating_nodes_are_drained_together() -> None:
+    """Their exclusions must not displace the exclusion of a failed node."""
     nodes = {f"node{n}": replace(LEAVES["node1"], name=f"node{n}") for n in range(1, 12)}
     pods = tuple(map(pod, range(12)))
     reports = {slot: quiet(slot, 2) for slot in range(12)}

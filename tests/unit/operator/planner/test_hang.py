@@ -1,4 +1,4 @@
-"""Ranks that do not move: when that is a standstill, when it is a hang, and that everything else is left alone."""
+"""Tests stall detection, hang confirmation and the cases that must not cause a restart."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -50,7 +50,7 @@ def asked(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
 
 
 def of(found: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:
-    """`block` is spec.watchdog."""
+    """Build a world from a status and reports. `block` holds the fields of spec.watchdog."""
     made = job(found, watchdog=watchdog)
     if block:
         made = replace(made, spec=made.spec.model_copy(update={"watchdog": Watchdog.model_validate(block)}))
@@ -67,17 +67,17 @@ LIMIT = 30.0
 @pytest.mark.parametrize(
     ("why", "reports"),
     [
-        ("below the limit", (stands(0, LIMIT - 1), stands(1, LIMIT - 1))),
-        ("one rank moves", (stands(0, 500.0), stands(1, 1.0))),
+        ("below the timeout", (stands(0, LIMIT - 1), stands(1, LIMIT - 1))),
+        ("one rank makes progress", (stands(0, 500.0), stands(1, 1.0))),
         ("one rank evaluates", (stands(0, 70.0, phase=Phase.EVAL), stands(1, 70.0))),
         ("one rank writes a checkpoint", (stands(0, 600.0, phase=Phase.CHECKPOINT), stands(1, 600.0))),
         ("one rank compiles", (stands(0, 600.0, phase=Phase.COMPILE), stands(1, 600.0))),
-        ("storage is away that was quick before", (stands(0, 590.0, phase=Phase.DATA), stands(1, 590.0))),
-        ("one slot was not heard", (stands(0, 600.0),)),
+        ("outage of normally fast storage", (stands(0, 590.0, phase=Phase.DATA), stands(1, 590.0))),
+        ("one slot has not reported", (stands(0, 600.0),)),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_no_standstill(why: str, reports: tuple[Report, ...]) -> None:
+def test_no_stall_is_detected(why: str, reports: tuple[Report, ...]) -> None:
     decided = plan(of(learned(), *reports))
     assert decided.reason is Reason.TRAINING
     assert decided.status.diagnostics_request_time is None
@@ -91,39 +91,39 @@ def test_no_standstill(why: str, reports: tuple[Report, ...]) -> None:
         ((stands(0, LIMIT + 1), stands(1, LIMIT - 3)), 2.9),
         ((stands(0, LIMIT - 0.2), stands(1, LIMIT - 0.2)), 0.5),
     ],
-    ids=["it trains", "two seconds are left", "one may stand for longer", "reports come once a second"],
+    ids=["training", "two seconds left", "one rank within its timeout", "minimum interval"],
 )
-def test_the_next_look_is_when_the_limit_is_over(reports: tuple[Report, ...], seconds: float) -> None:
+def test_recheck_is_scheduled_for_the_phase_timeout(reports: tuple[Report, ...], seconds: float) -> None:
     assert plan(of(learned(), *reports)).recheck_after == pytest.approx(seconds)
 
 
-def test_silence_is_no_standstill() -> None:
-    """An agent that is cut off tells nothing new, and what it told last grows old."""
+def test_stale_report_is_not_a_stall() -> None:
+    """The ranks of a disconnected agent may have made progress since its last report."""
     stale = of(learned(), stands(0, 600.0), stands(1, 600.0))
     cut_off = replace(stale.agents["pod-1-1"], heard_seconds_ago=20.0)
     decided = plan(replace(stale, agents={**stale.agents, "pod-1-1": cut_off}))
     assert decided.reason is Reason.TRAINING and decided.recheck_after == 5.0
 
 
-def test_first_stacks_are_asked_for() -> None:
+def test_stall_requests_stack_traces_first() -> None:
     decided = plan(of(learned(), stands(0, LIMIT + 1), stands(1, LIMIT + 2)))
     assert decided.reason is Reason.STALLED
     assert decided.urgent
     assert (decided.status.state, decided.status.attempt) == (State.RUNNING, 1)
     assert numbers(decided) == {1}
-    assert "Stalled" not in {c.type for c in decided.status.conditions}, "it is told with what the stacks say"
+    assert "Stalled" not in {c.type for c in decided.status.conditions}, "the condition waits for the stack traces"
 
 
-def test_all_stacks_are_waited_for_but_not_long() -> None:
+def test_wait_for_stack_traces_is_bounded() -> None:
     reports = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 33.0))
     assert plan(of(asked(5.0), *reports)).reason is Reason.STALLED
     late = (stands(0, 41.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 41.0))
     told = plan(of(asked(11.0), *late))
-    assert "name nobody" in told.message and not told.urgent, "a storage that stands still stalls all jobs at once"
-    assert "name nobody" in plan(of(asked(-3600.0), *late)).message, "nor for an hour when the clock is put back"
+    assert "no suspect rank" in told.message and not told.urgent, "a storage outage stalls all jobs together"
+    assert "no suspect rank" in plan(of(asked(-3600.0), *late)).message, "setting the clock back ends the wait"
 
 
-def test_a_culprit_makes_it_a_hang() -> None:
+def test_suspect_rank_confirms_a_hang() -> None:
     waits, stuck = (
         changed(seen(slot, frames), uri=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
         for slot, frames in enumerate((IN_COLLECTIVE, IN_A_LOOP))
@@ -134,14 +134,14 @@ def test_a_culprit_makes_it_a_hang() -> None:
     failure = decided.status.last_failure
     assert failure is not None
     assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
-    assert "rank 1 (slot 1, pod tiny-1-1, node node1) holds them up" in failure.message
+    assert "Rank 1 (slot 1, pod tiny-1-1, node node1) is blocking the other ranks" in failure.message
     assert failure.diagnostics_uri == "s3://b/evidence/a1/slot-00001-1.json"
     assert decided.status.diagnostics_request_time is None
     assert decided.status.restarts.software == 1
     assert {type(action) for action in decided.actions} == {EmitEvent}, "no pod is touched"
 
 
-def test_without_culprit_it_takes_three_times_as_long() -> None:
+def test_stall_without_a_suspect_is_a_hang_after_three_timeouts() -> None:
     def still(seconds: float) -> Plan:
         reports = (stands(slot, seconds, diagnostics=seen(slot, IN_COLLECTIVE)) for slot in (0, 1))
         return plan(of(asked(), *reports))
@@ -157,32 +157,34 @@ FROM_DISK = ("ciuic_trainer/train/data/dataset.py:147 __getitem__", "ciuic_train
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
-        pytest.param(("data", FROM_DISK), ("data", FROM_DISK), Reason.STALLED, id="a disk of the network"),
-        pytest.param(("data", ()), ("data", ()), Reason.STALLED, id="one that holds ranks in the kernel"),
+        pytest.param(("data", FROM_DISK), ("data", FROM_DISK), Reason.STALLED, id="network file system"),
+        pytest.param(("data", ()), ("data", ()), Reason.STALLED, id="blocked in the kernel"),
         pytest.param(("data", FROM_S3), ("data", FROM_S3), Reason.STALLED, id="S3"),
-        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_S3), Reason.HANG, id="one pod has no way to S3"),
-        pytest.param(("init", FROM_S3), ("init", FROM_S3), Reason.STALLED, id="weights to begin with"),
-        pytest.param(("step", IN_A_LOOP), ("data", FROM_S3), Reason.HANG, id="one does something else"),
-        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_DISK), Reason.HANG, id="the disk of one alone"),
+        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_S3), Reason.HANG, id="one pod cannot reach S3"),
+        pytest.param(("init", FROM_S3), ("init", FROM_S3), Reason.STALLED, id="initial weights"),
+        pytest.param(("step", IN_A_LOOP), ("data", FROM_S3), Reason.HANG, id="one rank is stuck in other code"),
+        pytest.param(("step", IN_COLLECTIVE), ("data", FROM_DISK), Reason.HANG, id="disk of a single pod"),
     ],
 )
-def test_storage_that_is_away_is_waited_for(
+def test_storage_outage_causes_no_restart(
     first: tuple[str, tuple[str, ...]], second: tuple[str, tuple[str, ...]], reason: Reason
 ) -> None:
-    """A restart brings it back no sooner, and three of them would end the job."""
+    """A restart does not fix the outage, and three restarts would fail the job."""
     both = enumerate((first, second))
     reports = [stands(slot, 20_000.0, phase=phase, diagnostics=seen(slot, frames)) for slot, (phase, frames) in both]
     decided = plan(of(asked(), *reports))
     assert decided.reason is reason
     if reason is Reason.STALLED:
         assert (decided.status.attempt, decided.status.state) == (1, State.RUNNING)
-        assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "True", "and with it an alert"
-        assert "look whether the storage answers" in decided.message
+        assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "True", (
+            "the condition triggers an alert"
+        )
+        assert "Check the storage" in decided.message
 
 
 @pytest.mark.parametrize("scripted", [True, False])
-def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> None:
-    """A script's workers may be in a deadlock; and who sets a limit wants it kept."""
+def test_data_stall_is_a_hang_for_scripts_and_explicit_timeouts(scripted: bool) -> None:
+    """A script's data loader may be deadlocked, and an explicit timeout must be enforced."""
     reports = [stands(slot, 20_000.0, phase=Phase.DATA, diagnostics=seen(slot, FROM_DISK)) for slot in (0, 1)]
     block: dict[str, Any] = {} if scripted else {"timeouts": {"dataSeconds": 900}}
     found = of(asked(), *reports, **block)
@@ -192,7 +194,7 @@ def test_a_phase_data_of_which_more_is_known_may_be_a_hang(scripted: bool) -> No
     assert plan(found).reason is Reason.HANG
 
 
-def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
+def test_stopped_process_is_not_a_storage_outage() -> None:
     stopped = changed(seen(1, FROM_S3).stacks[0], process_state="T")
     reports = (
         stands(0, 700.0, phase=Phase.DATA, diagnostics=seen(0, FROM_S3)),
@@ -208,9 +210,9 @@ def test_a_rank_that_is_stopped_waits_for_no_file() -> None:
         (IN_COLLECTIVE, IN_A_LOOP, Reason.GPU_FAULT, 1),
         (IN_A_LOOP, IN_COLLECTIVE, Reason.HANG, 0),
     ],
-    ids=["nobody stands out", "a rank beside it", "a rank elsewhere"],
+    ids=["no suspect", "suspect in the same pod", "suspect in another pod"],
 )
-def test_beside_a_driver_that_does_not_answer(
+def test_stall_with_an_unresponsive_gpu_driver(
     first: tuple[str, ...], second: tuple[str, ...], reason: Reason, slot: int
 ) -> None:
     silent = (GpuFault(gpu=0, unresponsive=True),)
@@ -221,17 +223,17 @@ def test_beside_a_driver_that_does_not_answer(
     decided = plan(of(asked(), *reports))
     failure = decided.status.last_failure
     assert failure is not None and (decided.reason, failure.slot, failure.node) == (reason, slot, f"node{slot}")
-    assert decided.message.startswith("no rank has moved for 33 s ")
+    assert decided.message.startswith("No rank has made progress for 33 s (")
 
 
-def test_a_silent_driver_ends_nothing_where_gpu_faults_are_only_to_be_told() -> None:
+def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
     silent = (GpuFault(gpu=0, unresponsive=True),)
     reports = [stands(slot, 33.0, diagnostics=seen(slot, IN_COLLECTIVE), gpu_faults=silent) for slot in (0, 1)]
     assert plan(of(asked(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
 
 
 def cut_off(nodes: int, *ledger: FailureRecord, seconds: float = 33.0, node: str = "node1", free: bool = True) -> World:
-    """Nobody reaches pod 1, and it nobody, for as long as ranks have stood still."""
+    """Build a stalled job in which pod 1 is partitioned from its peers."""
 
     def seen_by(slot: int) -> Report:
         silent = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
@@ -247,8 +249,8 @@ def cut_off(nodes: int, *ledger: FailureRecord, seconds: float = 33.0, node: str
 
 
 @pytest.mark.parametrize(("nodes", "named"), [(2, None), (3, 1)])
-def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> None:
-    """One that is cut off from all others goes to another node: where it is, no restart helps."""
+def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> None:
+    """An isolated pod moves to another node, because a restart in place cannot help."""
     of = cut_off(nodes)
     assert needs_free_nodes(of)
     decided = plan(of)
@@ -261,15 +263,15 @@ def test_pods_that_do_not_reach_each_other(nodes: int, named: int | None) -> Non
 @pytest.mark.parametrize(
     ("of", "moves"),
     [
-        pytest.param({"node": "free"}, False, id="it was moved and is cut off there, too"),
-        pytest.param({"free": False}, False, id="there was no other node, and is none"),
-        pytest.param({}, True, id="there is one now"),
+        pytest.param({"node": "free"}, False, id="still isolated after moving"),
+        pytest.param({"free": False}, False, id="still no free node"),
+        pytest.param({}, True, id="a node became free"),
     ],
 )
-def test_a_cut_that_lasts_is_the_sites(of: dict[str, Any], moves: bool) -> None:
-    """Else the pod would move for as long as that takes. However long it was: it was seen before."""
+def test_persistent_partition_is_a_correlated_failure(of: dict[str, Any], moves: bool) -> None:
+    """Otherwise the pod would keep moving between nodes until the partition heals."""
     (first,) = plan(cut_off(3)).status.failure_history
-    before = first.model_copy(update={"step": first.step + 7})  # the restart went back to a checkpoint
+    before = first.model_copy(update={"step": first.step + 7})  # The restart restored an older step.
     again = plan(cut_off(3, before, seconds=3600.0, **of))
     assert again.reason is Reason.NETWORK_PARTITION
     assert ([one.node for one in again.status.excluded_nodes] == ["node1"]) == moves
@@ -277,12 +279,12 @@ def test_a_cut_that_lasts_is_the_sites(of: dict[str, Any], moves: bool) -> None:
     assert second.correlated != moves
     if not moves:
         assert plan(cut_off(3, first, second, seconds=7200.0, **of)).reason is Reason.CORRELATED_FAILURE, (
-            "restarts wait"
+            "further restarts back off"
         )
 
 
-def test_ranks_that_meet_again_while_a_restart_waits() -> None:
-    """Before their first step: nothing waits any more, and nobody may read that it does."""
+def test_healed_partition_clears_backoff() -> None:
+    """The status must stop reporting the backoff even before the first step completes."""
     (first,) = plan(cut_off(2)).status.failure_history
     waits = plan(cut_off(2, first)).status
     assert waits.reason == Reason.CORRELATED_FAILURE and waits.backoff is not None
@@ -291,22 +293,22 @@ def test_ranks_that_meet_again_while_a_restart_waits() -> None:
     assert (healed.reason, healed.status.backoff, healed.status.attempt) == (Reason.RESTORING, None, 1)
 
 
-def test_evidence_of_an_earlier_standstill_does_not_count() -> None:
+def test_diagnostics_of_an_earlier_stall_are_ignored() -> None:
     old = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE, 1)), stands(1, 33.0, diagnostics=seen(1, IN_A_LOOP, 1)))
     found = asked().model_copy(update={"diagnostics_request_id": 2})
     assert plan(of(found, *old)).reason is Reason.STALLED
 
 
-def test_who_moves_again_is_left_alone() -> None:
+def test_progress_clears_the_stall() -> None:
     decided = plan(of(asked(), stands(0, 0.2), stands(1, 0.2)))
     assert decided.reason is Reason.TRAINING
     assert numbers(decided) == {0}
-    assert decided.status.diagnostics_request_id == 2, "what was kept belongs to no failure that comes"
+    assert decided.status.diagnostics_request_id == 2, "a later failure must not reuse the diagnostics"
     assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "False"
 
 
-def test_a_late_report_is_no_rank_that_moves() -> None:
-    """Else each blip would tell people that it is over, and ask all ranks for their stacks again."""
+def test_late_report_does_not_clear_the_stall() -> None:
+    """Otherwise each delay would resolve the alert and request new stack traces."""
     begun = of(asked(reason="Stalled", message="stands"), stands(0, 33.0), stands(1, 33.0))
     decided = plan(silent(begun, 1, 7.0))
     assert (decided.reason, decided.message, decided.status.diagnostics_request_id) == (Reason.STALLED, "stands", 1)
@@ -317,12 +319,12 @@ def test_a_late_report_is_no_rank_that_moves() -> None:
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"watchdog": False}, "the watchdog is off"),
+        ({"watchdog": False}, "the watchdog is disabled"),
         ({"mode": "Notify"}, "the watchdog's mode for hangs is Notify"),
         ({"modes": {"hang": "Notify"}}, "the watchdog's mode for hangs is Notify"),
     ],
 )
-def test_it_is_said_and_not_acted_on(fields: dict[str, Any], words: str) -> None:
+def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any], words: str) -> None:
     reports = (
         stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
         stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
@@ -335,8 +337,8 @@ def test_it_is_said_and_not_acted_on(fields: dict[str, Any], words: str) -> None
     assert (told.message, told.rank, told.slot, told.node) == (decided.message, 1, 1, "node1")
 
 
-def test_a_restart_for_another_reason_ends_the_standstill() -> None:
-    """Ranks that start stand still nowhere, and nobody asks for their stacks."""
+def test_manual_restart_clears_the_stall() -> None:
+    """The new attempt must not inherit the diagnostics request."""
     reports = (
         stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
         stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
@@ -349,8 +351,8 @@ def test_a_restart_for_another_reason_ends_the_standstill() -> None:
 
 
 @pytest.mark.parametrize("phase", ["step", "eval", "data"])
-def test_a_script_may_evaluate_or_save_for_ten_minutes_without_a_word(phase: str) -> None:
-    """Also in a phase that it names: all ranks may wait for one that writes to storage which is away for a minute."""
+def test_script_phase_timeout_is_at_least_ten_minutes(phase: str) -> None:
+    """In any phase, all ranks may be waiting for one that writes to slow storage."""
 
     def script(seconds: float, **watchdog: Any) -> Plan:
         seen = of(learned(), stands(0, seconds, phase), stands(1, seconds, phase), **watchdog)
@@ -363,16 +365,16 @@ def test_a_script_may_evaluate_or_save_for_ten_minutes_without_a_word(phase: str
     assert script(61.0, timeouts={f"{phase}Seconds": 60}).reason is Reason.STALLED
 
 
-def test_a_given_deadline_counts_before_a_learned_one() -> None:
+def test_explicit_timeout_overrides_the_learned_one() -> None:
     assert plan(of(learned(), stands(0, 11.0), stands(1, 11.0), timeouts={"stepSeconds": 10})).reason is Reason.STALLED
 
 
-def test_before_anything_is_learned_the_limit_is_ten_minutes() -> None:
+def test_initial_timeout_is_ten_minutes() -> None:
     assert plan(of(status(), stands(0, 599.0), stands(1, 599.0))).reason is Reason.TRAINING
     assert plan(of(status(), stands(0, 601.0), stands(1, 601.0))).reason is Reason.STALLED
 
 
-def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> None:
+def test_phase_durations_are_learned_and_reset_when_the_spec_changes() -> None:
     def told(count: int, p99: float) -> tuple[Report, ...]:
         times = (PhaseTime(phase=Phase.STEP, count=count, p99_seconds=p99),)
         return tuple(trains(slot, phase_times=times) for slot in (0, 1))
@@ -380,10 +382,10 @@ def test_paces_are_learned_and_kept_and_forgotten_with_the_configuration() -> No
     def paces(found: JobStatus, count: int, p99: float) -> dict[str, int]:
         return {pace.phase: pace.p99_milliseconds for pace in plan(of(found, *told(count, p99))).status.phase_durations}
 
-    assert paces(status(), 19, 3.0) == {}, "what two slots saw at once was seen once"
+    assert paces(status(), 19, 3.0) == {}, "samples of different slots are not added up"
     assert paces(status(), 20, 3.0) == {"step": 3000}
-    assert paces(status(), 20, 0.0) == {"step": 0}, "a quick phase has a pace, too"
-    assert paces(learned(), 20, 1.0)["step"] == 2000, "a limit only grows"
-    assert paces(learned(), 20, 2.1)["step"] == 2000, "and not by every little"
+    assert paces(status(), 20, 0.0) == {"step": 0}, "a duration of zero is recorded"
+    assert paces(learned(), 20, 1.0)["step"] == 2000, "a learned duration never shrinks"
+    assert paces(learned(), 20, 2.1)["step"] == 2000, "small increases are ignored"
     assert paces(learned(), 20, 3.0)["step"] == 3000
     assert paces(status(phase_durations=PACE, phase_durations_hash="another"), 20, 1.0) == {"step": 1000}

@@ -1,4 +1,4 @@
-"""A pod that went beyond a limit of its own is known to be asked to end before anybody says why."""
+"""Tests evictions for exceeding a storage limit, whose cause is reported only after the restart."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -14,7 +14,7 @@ FULL = 'Usage of EmptyDir volume "scratch" exceeds the limit "20Mi". '
 
 
 class Filling:
-    """Slot 1 writes more than it may in each of its lives."""
+    """A simulated job in which every pod of slot 1 exceeds its storage limit."""
 
     def __init__(self) -> None:
         self.status, self.seconds, self.life = status(), 0.0, 1
@@ -27,7 +27,7 @@ class Filling:
         return plan
 
     def fills_its_disk(self, why: str = FULL) -> tuple[Plan, Plan]:
-        """What is decided when its agent is asked to end, and when the kubelet has said why."""
+        """Evict the pod. Return the plans from before and after the kubelet reports the cause."""
         number = self.status.attempt
         now = pod(1, self.life)
         stopped = {
@@ -44,7 +44,7 @@ class Filling:
         return first, second
 
 
-def test_it_counts_once_it_is_known() -> None:
+def test_storage_eviction_counts_once_its_cause_is_known() -> None:
     job = Filling()
     first, second = job.fills_its_disk()
     assert first.reason is Reason.POD_DELETED and first.status.restarts.disruption == 1
@@ -55,7 +55,7 @@ def test_it_counts_once_it_is_known() -> None:
     assert second.status.last_failure is not None and second.status.last_failure.reason == "StorageExceeded"
 
 
-def test_it_does_not_go_on_for_ever() -> None:
+def test_repeated_storage_evictions_are_a_crash_loop() -> None:
     job = Filling()
     for _ in range(3):
         assert job.status.state is not State.FAILED
@@ -64,16 +64,16 @@ def test_it_does_not_go_on_for_ever() -> None:
     assert "scratch" in job.status.message
 
 
-def test_other_evictions_stay_free() -> None:
+def test_other_evictions_do_not_count() -> None:
     first, second = Filling().fills_its_disk(why="The node was low on resource: memory.")
     assert first.reason is Reason.POD_DELETED and second.status.restarts.disruption == 1
 
 
-def test_an_older_life_explains_nothing() -> None:
-    """What is left of it says nothing of the next one, which somebody deletes."""
+def test_eviction_of_an_older_pod_is_ignored() -> None:
+    """The old pod object remains, but it does not explain the deletion of its replacement."""
     job = Filling()
     job.fills_its_disk()
-    job.status = job.status.model_copy(update={"failure_history": ()})  # which keeps the newest
+    job.status = job.status.model_copy(update={"failure_history": ()})  # Simulate pruning.
     old = pod(1, 1, phase="Failed", status_reason="Evicted", status_message=FULL)
     plan = job.at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
     assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
@@ -81,7 +81,7 @@ def test_an_older_life_explains_nothing() -> None:
     assert job.status.restarts.software == 1 and plan.reason is not Reason.STORAGE_EXCEEDED
 
 
-def test_ranks_that_failed_in_the_same_pod_before_change_nothing() -> None:
+def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
     job = Filling()
     crashed = FailureRecord(
         at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counts_toward_limit=True, step=9, slot=1

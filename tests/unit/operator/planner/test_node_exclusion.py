@@ -1,4 +1,4 @@
-"""A node on which ranks failed twice in a row is left, when there is another; told as stories from look to look."""
+"""Tests when a failing node is excluded, over sequences of planner passes."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -42,7 +42,7 @@ def node(name: str, *likeness: str) -> Node:
 
 @dataclass
 class Job:
-    """Slot 0 on node0, slot 1 on node1, both GPU nodes, and those that are free."""
+    """A simulated job with slot 0 on node0 and slot 1 on node1, in a cluster with optional free nodes."""
 
     free: tuple[Node, ...] = (node("spare", "gpu"),)
     status: JobStatus = field(default_factory=lambda: status(State.RUNNING))
@@ -63,7 +63,7 @@ class Job:
         return plan
 
     def fails(self, seconds: float, slot: int = 1, step: int = 17, exit_code: int = -9, cause: str = "") -> Plan:
-        """A rank of the slot is killed, and everybody has run again a moment later unless a pod is to go."""
+        """Fail a rank of the slot and return the resulting plan."""
         number = self.status.attempt
         why = AgentFailure(
             reason="RankExited",
@@ -78,7 +78,7 @@ class Job:
         return self.at(seconds, *reports)
 
     def can_not_restore(self, step: int, *slots: int) -> Plan:
-        """Slot 1, or `slots`, find checkpoint `step` damaged; who does not has begun to train from it."""
+        """Fail the restore of checkpoint `step` in `slots`, by default slot 1. The other slots start training."""
         number = self.status.attempt
         failed = RestoreFailure(checkpoint=checkpoint(step), message="rank-00001 fails its checksum")
         reports = [trains(one, number, step) for one in (0, 1)]
@@ -108,12 +108,14 @@ def deleted(plan: Plan) -> list[str]:
     return [action.name for action in plan.actions if isinstance(action, DeletePod)]
 
 
-def test_twice_on_one_node_and_its_pod_goes_elsewhere() -> None:
+def test_two_consecutive_failures_exclude_the_node() -> None:
     one = Job()
-    assert not one.fails(0).message.endswith("another node") and one.avoided() == {}
+    assert "another node" not in one.fails(0).message and one.avoided() == {}
     one.goes_on(1)
     plan = one.fails(60, step=18)
-    assert plan.message.endswith("after step 18; node node1 had the failure before it too: its pods go to another node")
+    assert plan.message.endswith(
+        "after step 18. The previous failure was also on node node1, so its pods are moving to another node."
+    )
     assert one.status.last_failure is not None and one.status.last_failure.message == plan.message
     assert one.avoided() == {"node1": True} and one.status.attempt == 3
     assert deleted(one.at(61, quiet(0, 3), quiet(1, 3))) == ["tiny-1-1"], "the pod of the other node stays"
@@ -122,15 +124,15 @@ def test_twice_on_one_node_and_its_pod_goes_elsewhere() -> None:
     assert [action.slot for action in plan.actions if isinstance(action, CreatePod)] == [1]
 
 
-def test_what_every_node_finds_damaged_is_no_fault_of_one() -> None:
+def test_restore_failure_on_all_nodes_excludes_none() -> None:
     one = Job()
     one.can_not_restore(30, 0, 1)
     one.can_not_restore(20, 0, 1)
     assert (one.quarantined(), one.avoided()) == ([30, 20], {})
 
 
-def test_a_node_that_garbles_what_it_reads_condemns_no_checkpoint() -> None:
-    """One that can not be restored may be damaged, whatever failed on its node before."""
+def test_two_restore_failures_on_one_node_lift_the_quarantine() -> None:
+    """A single restore failure quarantines the checkpoint, regardless of other failures on that node."""
     one = Job()
     one.fails(0, step=35)
     one.can_not_restore(30)
@@ -138,12 +140,12 @@ def test_a_node_that_garbles_what_it_reads_condemns_no_checkpoint() -> None:
     plan = one.can_not_restore(20)
     assert (one.quarantined(), one.avoided()) == ([], {"node1": True})
     assert plan.message.endswith(
-        "node1 could not restore the one before it either: both are tried again on another node"
+        "node1 also failed to restore the previous checkpoint. Both will be retried on another node."
     )
 
 
-def test_what_fails_on_a_second_node_is_damaged() -> None:
-    """It is not tried a third time, and that node is sound."""
+def test_restore_failure_on_a_second_node_quarantines_the_checkpoint() -> None:
+    """The checkpoint is not tried a third time, and the second node is not excluded."""
     one = Job(free=(node("spare", "gpu"), node("another", "gpu")))
     for step in (30, 20):
         one.can_not_restore(step)
@@ -153,7 +155,7 @@ def test_what_fails_on_a_second_node_is_damaged() -> None:
     assert (one.quarantined(), one.avoided()) == ([30, 20], {"node1": True})
 
 
-def test_checkpoints_stay_condemned_where_no_other_node_is_free() -> None:
+def test_quarantine_remains_when_no_other_node_is_free() -> None:
     one = Job(free=())
     for step in (30, 20):
         one.can_not_restore(step)
@@ -163,21 +165,21 @@ def test_checkpoints_stay_condemned_where_no_other_node_is_free() -> None:
 @pytest.mark.parametrize(
     ("why", "one", "slots", "between"),
     [
-        ("on two nodes it is the job", Job(), (1, 0), 60),
-        ("nor when the other one failed in between", Job(), (1, 0, 1), 60),
-        ("long ago is forgotten", Job(), (1, 1), HOUR + 1),
+        ("failures on different nodes", Job(), (1, 0), 60),
+        ("another node failed in between", Job(), (1, 0, 1), 60),
+        ("first failure outside the window", Job(), (1, 1), HOUR + 1),
         ("no other node is free", Job(free=()), (1, 1), 60),
-        ("no other node is like it", Job(free=(node("control-plane"),)), (1, 1), 60),
-        ("the free one is to be avoided", Job(avoid_nodes=("spare",)), (1, 1), 60),
+        ("no other node has the same devices", Job(free=(node("control-plane"),)), (1, 1), 60),
+        ("the free node is excluded", Job(avoid_nodes=("spare",)), (1, 1), 60),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_pod_stays(why: str, one: Job, slots: tuple[int, ...], between: float) -> None:
+def test_node_is_not_excluded(why: str, one: Job, slots: tuple[int, ...], between: float) -> None:
     one.fails_twice(*slots, between=between)
     assert one.avoided() == {}, why
 
 
-def test_a_rank_that_was_asked_to_stop_says_nothing_of_its_node() -> None:
+def test_stop_signal_does_not_exclude_the_node() -> None:
     one = Job()
     one.fails_twice(1, 1, exit_code=75)
     assert one.avoided() == {}
@@ -197,8 +199,8 @@ def test_out_of_memory_text_never_excludes_a_node(cause: str) -> None:
     assert one.avoided() == {}
 
 
-def test_what_fits_nowhere_else_comes_back() -> None:
-    """What is free can be too small, or be taken by somebody else. The scheduler is given a moment."""
+def test_exclusion_is_relaxed_when_the_pod_is_unschedulable() -> None:
+    """The free node may be too small, or another workload may have taken it."""
     one = Job()
     one.fails_twice(1, 1)
     made = NOW + timedelta(seconds=62)
@@ -207,25 +209,28 @@ def test_what_fits_nowhere_else_comes_back() -> None:
     early = one.at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
     assert early.reason == "Unschedulable" and one.avoided() == {"node1": True}
     plan = one.at(62 + UNSCHEDULABLE_SECONDS, quiet(0, 3))
-    assert plan.message == "no other node takes pod tiny-1-2: node1 is used again, in spite of the failures there"
+    assert (
+        plan.message
+        == "Pod tiny-1-2 cannot be scheduled on any other node. Allowing node1 again despite earlier failures."
+    )
     assert one.avoided() == {"node1": False} and plan.urgent
     assert deleted(one.at(74, quiet(0, 3))) == ["tiny-1-2"]
     one.pods = (pod(0), pod(1, 3))
-    assert deleted(one.at(76, quiet(0, 3), quiet(1, 3))) == [], "it may be where it was"
+    assert deleted(one.at(76, quiet(0, 3), quiet(1, 3))) == [], "the pod may return to its old node"
     one.goes_on(77)
     one.fails(90, step=19)
     one.goes_on(91)
     one.fails(95, step=20)
-    assert one.avoided() == {"node1": False}, "it is not tried again before the day is over"
+    assert one.avoided() == {"node1": False}, "the exclusion stays relaxed until it expires"
 
 
-def test_pods_that_keep_off_nodes_by_order_wait() -> None:
+def test_manual_exclusion_is_never_relaxed() -> None:
     one = Job(status=status(State.PENDING, ranks_started=False), avoid_nodes=("node1",))
     one.pods = (pod(0), pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW))
     assert one.at(HOUR, quiet(0, 1)).reason == "Unschedulable"
 
 
-def test_a_node_is_like_any_other_after_a_day() -> None:
+def test_exclusion_expires_after_a_day() -> None:
     one = Job()
     one.fails_twice(1, 1)
     one.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
@@ -246,16 +251,16 @@ def test_a_node_is_like_any_other_after_a_day() -> None:
         (("gpu",), ("gpu", "rdma"), False),
     ],
 )
-def test_another_node_has_the_same_devices_and_no_other_taints(
+def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
     here: tuple[str, ...], other: tuple[str, ...], leaves: bool
 ) -> None:
-    """Who sees that a GPU is broken taints its node."""
+    """A health checker may have added a taint to the node with the broken GPU."""
     of = world(job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
     assert decide_exclusion(of, of.job.status, broken).excluded == leaves
 
 
-def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_failures_is_not() -> None:
+def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
     def seen(*free: str) -> tuple[World, JobStatus]:
         avoided = tuple(
             ExcludedNode(node=name, message="", until="2099-01-01T00:00:00Z", reason=reason)
@@ -274,12 +279,12 @@ def test_where_no_other_is_free_a_node_that_was_lost_is_used_again_and_one_with_
     assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
     after = decide_exclusion(*seen("bad"), lost).status
     assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
-        "it may be back sooner than a bad one is well; one with other pods may have room meanwhile"
+        "the lost node may return before the failing one is repaired"
     )
 
 
 @pytest.mark.parametrize(("faults", "leaves"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
-def test_the_node_of_a_spare_is_free_if_the_spare_is_well(faults: tuple[GpuFault, ...], leaves: bool) -> None:
+def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], leaves: bool) -> None:
     spare = pod(SPARE, 3, name="tiny-spare-3", node="warm")
     nodes = {name: node(name, "gpu") for name in ("node0", "node1", "warm")}
     of = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)

@@ -1,4 +1,4 @@
-"""The planner, one row per situation. A row says the situation, the reason that must be given, and what must follow."""
+"""Runs the planner's table of test cases and checks properties that hold for every plan."""
 
 import sys
 from itertools import chain
@@ -47,7 +47,7 @@ ROWS = (
 
 
 def wrong(row: Row) -> str | None:
-    """What is wrong with the plan for this row, if anything."""
+    """Describe how the plan differs from what the case expects, or return None if it matches."""
     try:
         plan = planner.plan(row.world)
     except (StopIteration, KeyError) as error:
@@ -58,7 +58,7 @@ def wrong(row: Row) -> str | None:
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_row(row: Row) -> None:
+def test_case(row: Row) -> None:
     assert wrong(row) is None
 
 
@@ -70,19 +70,19 @@ def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_plan_never_forgets(row: Row) -> None:
-    """Numbers only grow, and what was committed is never forgotten."""
+def test_plan_preserves_counters_and_the_committed_checkpoint(row: Row) -> None:
+    """Attempt and incarnation numbers never decrease, and the last committed checkpoint is never cleared."""
     before, after = row.world.job.status, planner.plan(row.world).status
     assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation
     assert before.last_committed is None or after.last_committed is not None
 
 
-def test_same_world_same_plan() -> None:
+def test_planning_is_deterministic() -> None:
     assert planner.plan(HEALTHY) == planner.plan(HEALTHY)
 
 
 def work(world: World) -> int:
-    """Instructions of Python that a decision takes: they grow as its time does, and are the same on every machine."""
+    """Count the bytecode instructions of one planner pass, as a machine-independent measure of its cost."""
     count = 0
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
@@ -105,7 +105,7 @@ def many(situation: str, nodes: int) -> World:
     match situation:
         case "created":
             now, pods = FIRST, []
-        case "ranks_started":
+        case "starting ranks":
             now = restarting(last_committed=committed(10))
             reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
         case "a rank dies":
@@ -116,25 +116,25 @@ def many(situation: str, nodes: int) -> World:
     return world(job(now, nodes=nodes), tuple(pods), here)
 
 
-@pytest.mark.parametrize("situation", ["created", "released", "train", "a rank dies", "half are lost"])
-def test_four_times_the_pods_are_four_times_the_work_at_most(situation: str) -> None:
-    """A job may have 4096. Whoever looks at all of them for each makes seconds of milliseconds, for all jobs."""
+@pytest.mark.parametrize("situation", ["created", "starting ranks", "training", "a rank dies", "half are lost"])
+def test_planning_cost_is_linear_in_the_pod_count(situation: str) -> None:
+    """A job can have 4096 pods, so a quadratic pass would block all jobs for seconds."""
     assert work(many(situation, 256)) <= 4 * work(many(situation, 64))
 
 
-def test_ready_ranks_of_one_step_are_the_highest_step() -> None:
+def test_highest_step_is_the_one_that_all_ranks_completed() -> None:
     ranks = (RankState(rank=1, phase=Phase.STEP, step=16),)
     plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: trains(1, ranks=ranks)}))
     assert plan.status.highest_step == 16
 
 
-def test_an_older_report_of_a_peer_hides_no_step() -> None:
+def test_old_peer_report_does_not_lower_the_highest_step() -> None:
     """Ranks are one step apart at most: a rank that died after step 20 had peers that completed 19."""
     plan = planner.plan(world(job(status()), PODS, {0: trains(0, step=17), 1: ended(1, -9, step=20)}))
     assert plan.status.highest_step == 19
 
 
-def test_after_a_restart_of_the_operator_nobody_is_called_not_ready() -> None:
+def test_pods_stay_ready_while_agents_reconnect() -> None:
     ready = next(c for c in planner.plan(HEALTHY).status.conditions if c.type == "PodsReady")
     before = status(conditions=(ready,))
     deaf = world(job(before), PODS, {}, hub_started_seconds_ago=2.0)
@@ -143,22 +143,22 @@ def test_after_a_restart_of_the_operator_nobody_is_called_not_ready() -> None:
     assert ready not in planner.plan(later).status.conditions
 
 
-def test_attempts_that_came_to_nothing_do_not_bury_the_checkpoint() -> None:
-    """More of them than a status keeps links: each restores the same checkpoint, and loses a pod before it commits."""
+def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:
+    """There are more attempts than the status has lineage entries. Each loses a pod before it commits a checkpoint."""
     now = restarting(last_committed=committed(20))
     for number in range(2, 40):
         run = run_state(number, manifests=(checkpoint(20),), attempts=(Attempt(attempt=1),))
         released = planner.plan(world(job(now), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
         assert (released.reason, released.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
         told = released.directives["pod-0-0"].lineage
-        assert filter_by_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "the agents know that it counts"
+        assert filter_by_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "agents see it on the lineage"
         lost = planner.plan(world(job(released.status), (pod(0),), {0: trains(0, number, 21)}))
         assert lost.reason is Reason.POD_DELETED
         now = lost.status
 
 
-def test_a_new_job_does_not_begin_a_run_anew_whose_checkpoints_are_gone() -> None:
-    """Records of attempts are all that the store has still: they are written with the first checkpoint."""
+def test_new_job_fails_if_the_checkpoints_of_its_run_were_deleted() -> None:
+    """The remaining attempt records prove that checkpoints once existed."""
     run = {"attempts": (Attempt(attempt=3),), "owner": None}
     numbered = planner.plan(world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})).status
     assert (numbered.attempt, numbered.ranks_started) == (4, False)
@@ -166,8 +166,8 @@ def test_a_new_job_does_not_begin_a_run_anew_whose_checkpoints_are_gone() -> Non
     assert (plan.reason, plan.status.state) == (Reason.CHECKPOINTS_LOST, State.FAILED)
 
 
-def test_a_neighbour_that_a_new_operator_has_not_heard_may_have_a_copy() -> None:
-    """The slot would else look for it in S3 alone, and give up a checkpoint that was never there."""
+def test_peer_that_has_not_reconnected_is_assumed_to_have_a_replica() -> None:
+    """Otherwise the slot would search only S3 and report a memory-only snapshot as unrestorable."""
     reports = {0: quiet(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiet(1, 2)}
     assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
     assert select_tier(checkpoint(17), 1, reports | {2: quiet(2, 2)}, nodes=3) == "s3"

@@ -1,4 +1,4 @@
-"""A new operator has heard nobody yet: what was so before it is not over for that."""
+"""Tests that a restarted operator preserves the status until the agents reconnect."""
 
 from typing import Any
 
@@ -18,20 +18,16 @@ def conditions(now: JobStatus) -> set[str]:
     return {one.type for one in now.conditions if one.status == "True"}
 
 
-def test_a_restart_goes_on_waiting_for_the_site() -> None:
-    pause = RestartBackoff(
-        until="2026-11-30T12:07:00Z", message="9 of 20 jobs have failed of late", exempt_from_limit=True
-    )
+def test_backoff_survives_an_operator_restart() -> None:
+    pause = RestartBackoff(until="2026-11-30T12:07:00Z", message="9 of 20 jobs failed recently", exempt_from_limit=True)
     waits = status(State.RESTARTING, reason="CorrelatedFailure", message="9 of 20 jobs", backoff=pause)
     of = world(job(waits), PODS, {slot: ended(slot, 1) for slot in (0, 1)})
     plan = planner.plan(new_operator(of))
     assert (plan.reason, plan.status.backoff) == (Reason.CORRELATED_FAILURE, pause)
-    assert planner.plan(new_operator(of, 16.0)).status.backoff is None, (
-        "who is silent for so long is not to be waited for"
-    )
+    assert planner.plan(new_operator(of, 16.0)).status.backoff is None, "the reconnect period has ended"
 
 
-def test_warnings_hold_until_somebody_says_otherwise() -> None:
+def test_warnings_remain_until_agents_report_recovery() -> None:
     def told(**fields: Any) -> dict[int, Report]:
         return {slot: trains(slot, **fields) for slot in (0, 1)}
 

@@ -1,4 +1,4 @@
-"""After a job went back behind a checkpoint that is in S3: nobody goes on from that by accident, and none is given up for good."""
+"""Tests that a checkpoint abandoned by a rollback is restored only as a last resort."""
 
 from typing import Any
 
@@ -49,7 +49,7 @@ TO_90 = restarting(
 
 
 def starts(status: JobStatus, held: tuple[CheckpointId, ...], **run: Any) -> Plan:
-    """All is quiet, and both pods have `held` in their memory."""
+    """Plan the start of an attempt when both pods have the given snapshots."""
     quiet_ones = {
         0: quiet(0, status.attempt, local_checkpoints=held, run=run_state(status.attempt, **run)),
         1: quiet(1, status.attempt, local_checkpoints=held),
@@ -59,8 +59,8 @@ def starts(status: JobStatus, held: tuple[CheckpointId, ...], **run: Any) -> Pla
 
 
 @pytest.mark.parametrize(("kept", "step"), [((100, 80), 80), ((100,), 100)])
-def test_a_job_that_is_applied_anew_goes_back_too(kept: tuple[int, ...], step: int) -> None:
-    """Its predecessor had committed nothing since."""
+def test_resubmitted_job_inherits_the_rollback(kept: tuple[int, ...], step: int) -> None:
+    """The previous job committed no checkpoint after the rollback."""
     run: dict[str, Any] = {
         "owner": Owner(uid="old", namespace="team", cluster=CLUSTER, attempt=2),
         "attempts": (Attempt(attempt=1), WENT_BACK),
@@ -75,25 +75,25 @@ def test_a_job_that_is_applied_anew_goes_back_too(kept: tuple[int, ...], step: i
     assert plan.status.lineage[-1].skips == (SkippedSamples(first=160, end=272, rate_factor=0.5),)
 
 
-def test_no_number_of_an_attempt_that_uploaded_anything_is_used_again() -> None:
-    """Its shards would be taken for those of the new one."""
+def test_attempt_number_with_uploaded_shards_is_not_reused() -> None:
+    """The old shards would be mistaken for those of the new attempt."""
     seen = run_state(0, owner=None, attempts=(Attempt(attempt=1),), manifests=(checkpoint(10),), highest_attempt=5)
     of = job(FIRST, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
     assert planner.plan(world(of, PODS, {0: quiet(0, 0, run=seen), 1: quiet(1, 0)})).status.attempt == 6
 
 
-def test_what_was_given_up_is_not_waited_for() -> None:
+def test_restart_does_not_wait_for_an_abandoned_checkpoint() -> None:
     plan = starts(TO_90, (checkpoint(90),), store=StoreState.UNREACHABLE, message="timeout")
     assert plan.status.restored == CheckpointRef(step=90, attempt=1) and plan.status.ranks_started
 
 
-def test_where_all_else_is_lost_it_is_better_than_nothing() -> None:
+def test_abandoned_checkpoint_is_the_last_resort() -> None:
     plan = starts(TO_90, (), manifests=(checkpoint(100),))
     assert plan.status.restored == CheckpointRef(step=100, attempt=1), plan.message
-    assert plan.message.endswith("the job had gone back behind it, and nothing older is left")
+    assert plan.message.endswith("The job had rolled back past this checkpoint, but no older one remains.")
 
 
-def test_a_damaged_copy_that_was_never_in_s3_is_no_lost_checkpoint() -> None:
-    damaged = Quarantined(step=17, attempt=1, message="the neighbour's copy fails its checksum")
+def test_corrupt_snapshot_without_any_commit_restarts_from_zero() -> None:
+    damaged = Quarantined(step=17, attempt=1, message="the peer replica fails its checksum")
     plan = starts(restarting(2, 1, quarantined=(damaged,)), ())
     assert plan.reason is Reason.NO_CHECKPOINT_YET and plan.status.ranks_started

@@ -1,4 +1,4 @@
-"""A job that was changed, mostly while it was suspended: what was learned and counted before says nothing of it any more."""
+"""Tests how spec changes, suspension and resumption affect learned durations and failure limits."""
 
 from typing import Any
 
@@ -29,14 +29,14 @@ from tests.support.builders import (
 from tests.unit.operator.planner_cases.fixtures import ledger
 
 
-def test_other_pods_have_another_pace() -> None:
+def test_pod_template_change_resets_phase_durations() -> None:
     slower = spec(podTemplate={"spec": {"nodeSelector": {"gpu": "t4"}}})
     assert pace_key(slower) != pace_key(spec())
 
 
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.CRASH_LOOP), ("11:59", Reason.RANK_KILLED)])
-def test_what_was_corrected_has_its_own_chances(started_at: str, reason: Reason) -> None:
-    """Two failures before the job was suspended, and one after."""
+def test_resume_resets_crash_loop_detection(started_at: str, reason: Reason) -> None:
+    """The job fails twice before the suspension and once after it."""
     before = ledger(17, 17, fingerprint="signal 9")
     now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
     killed = {0: trains(0, 3, 17), 1: ended(1, -9, 3, 17)}
@@ -47,15 +47,15 @@ def test_what_was_corrected_has_its_own_chances(started_at: str, reason: Reason)
 
 
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.DIVERGED), ("11:59", Reason.ROLLED_BACK)])
-def test_so_has_a_job_that_went_back(started_at: str, reason: Reason) -> None:
-    """It went back twice, and then its learning rate was lowered."""
+def test_resume_resets_the_rollback_limit(started_at: str, reason: Reason) -> None:
+    """The job rolled back twice before the user lowered its learning rate."""
     before = ledger(17, 17, reason="RolledBack")
     now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
     asks = trains(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
     assert planner.plan(world(job(now), PODS, {0: asks, 1: trains(1, 3, 17)})).reason is reason
 
 
-def test_a_job_that_is_suspended_as_it_is_to_go_back_does_so_when_it_is_resumed() -> None:
+def test_pending_rollback_survives_suspension() -> None:
     skip = Skip(first=160, end=272)
     asks = trains(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
     plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: asks, 1: trains(1, 1, 17)}))
@@ -65,7 +65,7 @@ def test_a_job_that_is_suspended_as_it_is_to_go_back_does_so_when_it_is_resumed(
     assert resumed.reason is Reason.RESUMED and resumed.status.rollback == back
 
 
-def test_a_resumed_job_has_all_its_restarts() -> None:
+def test_resume_resets_the_restart_limit() -> None:
     spent = status(State.SUSPENDED, budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))
     assert planner.plan(world(job(spent), ())).status.budget is None
 
@@ -74,8 +74,8 @@ def test_a_resumed_job_has_all_its_restarts() -> None:
     ("failing_seconds", "goes_on", "go"),
     [(0.0, False, False), (299.0, False, False), (301.0, False, True), (301.0, True, False)],
 )
-def test_a_large_last_checkpoint_has_its_time(failing_seconds: float, goes_on: bool, go: bool) -> None:
-    """Hundreds of GB are on their way: the pods stay, unless S3 takes nothing."""
+def test_suspension_waits_for_a_large_upload(failing_seconds: float, goes_on: bool, go: bool) -> None:
+    """The pods stay past the normal timeout unless the upload fails without progress."""
     upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=goes_on)
     held = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
@@ -89,7 +89,7 @@ def test_a_large_last_checkpoint_has_its_time(failing_seconds: float, goes_on: b
 @pytest.mark.parametrize(
     ("highest_step", "reason"), [(0, Reason.STARTUP_DEADLINE_EXCEEDED), (90, Reason.UNSCHEDULABLE)]
 )
-def test_a_resumed_job_may_wait_for_its_place(highest_step: int, reason: Reason) -> None:
+def test_startup_deadline_applies_only_before_the_first_progress(highest_step: int, reason: Reason) -> None:
     waits: dict[str, Any] = {"node": None, "phase": "Pending", "unschedulable": "0/9 nodes are available"}
     pods = tuple(replace(pod, **waits) for pod in PODS)
     resumed = JobStatus(
@@ -100,19 +100,19 @@ def test_a_resumed_job_may_wait_for_its_place(highest_step: int, reason: Reason)
 
 
 def ignored(of: Any) -> str:
-    """What the condition says; empty while there is none."""
+    """Return the message of the SpecIgnored condition, or an empty string if it is not set."""
     conditions = planner.plan(world(of, PODS, {slot: trains(slot) for slot in (0, 1)})).status.conditions
     return next((one.message for one in conditions if one.type == "SpecIgnored" and one.status == "True"), "")
 
 
-def test_what_a_running_job_does_not_follow_is_said() -> None:
+def test_ignored_spec_changes_are_reported() -> None:
     made = job(status())
     as_made = status(pod_template_hash=pod_template_hash(made))
     assert ignored(replace(made, status=as_made)) == ""
     mistaken = replace(made, status=as_made, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
-    assert ignored(mistaken) == "avoid-nodes: no blanks"
+    assert ignored(mistaken) == "avoid-nodes: no blanks."
     changed = job(as_made, podTemplate={"spec": {"priorityClassName": "high"}})
-    assert ignored(changed).startswith("podTemplate was changed while the job runs")
+    assert ignored(changed).startswith("podTemplate was changed on a running job")
     resumed = restarting(pod_template_hash=None)
     plan = planner.plan(world(job(resumed), PODS, {slot: quiet(slot, 2) for slot in (0, 1)}))
     assert all(one.type != "SpecIgnored" for one in plan.status.conditions)

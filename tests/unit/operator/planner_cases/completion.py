@@ -1,4 +1,4 @@
-"""The end, suspensions, and what can not be run. Rows of test_planner."""
+"""Planner test cases for completion, suspension and invalid specs."""
 
 from ciuic_api.reasons import Reason
 from ciuic_operator.core.model import DeleteJob, Node
@@ -16,9 +16,9 @@ from tests.unit.operator.planner_cases.fixtures import (
 )
 
 ROWS: tuple[Row, ...] = (
-    # the end
+    # Completion
     Row(
-        "all ended well",
+        "all ranks exit successfully",
         world(
             job(status(last_committed=committed(100))),
             PODS,
@@ -28,39 +28,39 @@ ROWS: tuple[Row, ...] = (
         every(lambda p: p.status.state is State.COMPLETE and all(d.finish for d in p.directives.values())),
     ),
     Row(
-        "all ended well, and the last checkpoint never became whole",
+        "an incomplete final checkpoint causes a restart",
         world(
             job(status(last_committed=committed(90))),
             PODS,
             {0: ended(0, 0, step=100, uploads_done=True), 1: ended(1, 0, step=100, uploads_done=True)},
         ),
         Reason.CHECKPOINT_INCOMPLETE,
-        every(attempt(2, False, State.RESTARTING), says("after step 100", "of step 90")),
+        every(attempt(2, False, State.RESTARTING), says("after step 100", "at step 90")),
     ),
     Row(
-        "not before the last upload",
+        "completion waits for the final upload",
         world(
             job(status()),
             PODS,
             {0: ended(0, 0, step=100, uploads_done=False), 1: ended(1, 0, step=100, uploads_done=True)},
         ),
         Reason.TRAINING,
-        says("uploaded"),
+        says("Uploading the final checkpoint"),
     ),
     Row(
-        "a rank that never gets out, after the last step was committed",
+        "a hang at exit after the final commit completes the job",
         world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: never_out(1)}),
         Reason.COMPLETED,
         lambda p: p.status.state is State.COMPLETE,
     ),
     Row(
-        "it may take its time",
+        "a rank may exit slowly within its timeout",
         world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: never_out(1, 500.0)}),
         Reason.TRAINING,
         every(no_action, attempt(1, True, State.RUNNING)),
     ),
     Row(
-        "a rank that never gets out, and the last checkpoint is not whole",
+        "a hang at exit before the final commit is a stall",
         world(job(status(last_committed=committed(90))), PODS, {0: ended(0, 0, step=100), 1: never_out(1)}),
         Reason.STALLED,
         every(attempt(1, True, State.RUNNING), says("phase exit")),
@@ -78,7 +78,7 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "a complete job's lingering pods go",
+        "lingering pods of a complete job are deleted",
         world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:00Z")), PODS, {}),
         Reason.COMPLETED,
         deletes("tiny-0-0", "tiny-1-1"),
@@ -90,7 +90,7 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "its time to live is over",
+        "a job is deleted after its TTL",
         world(
             job(
                 status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:00Z"),
@@ -109,25 +109,25 @@ ROWS: tuple[Row, ...] = (
         every(no_action, attempt(1, True, State.RUNNING), lambda p: not p.directives),
     ),
     Row(
-        "too long in all",
+        "the active deadline is exceeded",
         world(job(status(), runPolicy={"activeDeadlineSeconds": 60}), PODS, {0: trains(0), 1: trains(1)}),
         Reason.DEADLINE_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
     Row(
-        "too long to start",
+        "the startup deadline is exceeded",
         world(
             job(
-                status(State.PENDING, 0, False, reason="Unschedulable", message="fits nowhere"),
+                status(State.PENDING, 0, False, reason="Unschedulable", message="No node fits."),
                 runPolicy={"startupDeadlineSeconds": 60},
             ),
             PODS,
             {},
         ),
         Reason.STARTUP_DEADLINE_EXCEEDED,
-        says("fits nowhere"),
+        says("No node fits."),
     ),
-    # suspend
+    # Suspension
     Row(
         "suspended before it ran",
         world(job(JobStatus(), runPolicy={"suspend": True})),
@@ -154,7 +154,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.SUSPENDED),
     ),
     Row(
-        "a pod that ends does, for a while",
+        "suspension waits for a terminating pod",
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
             (pod(1, deleting=True),),
@@ -164,7 +164,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.SUSPENDING),
     ),
     Row(
-        "and no longer than that",
+        "the wait for a terminating pod times out",
         world(
             job(
                 status(State.SUSPENDING, reason="Suspending", state_since="2026-11-30T11:50:00Z"),
@@ -177,7 +177,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.SUSPENDED),
     ),
     Row(
-        "however long the ranks had run before",
+        "training time does not count toward the suspension timeout",
         world(
             job(status(state_since="2026-11-30T10:00:00Z"), runPolicy={"suspend": True}),
             (pod(0, deleting=True), pod(1, deleting=True)),
@@ -187,7 +187,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.SUSPENDING),
     ),
     Row(
-        "pods go when uploads are done",
+        "suspension deletes pods after the uploads",
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
             PODS,
@@ -197,7 +197,7 @@ ROWS: tuple[Row, ...] = (
         deletes("tiny-0-0", "tiny-1-1"),
     ),
     Row(
-        "and not before",
+        "suspension keeps pods until the uploads finish",
         world(
             job(
                 status(State.SUSPENDING, reason="Suspending", state_since="2026-11-30T11:59:30Z"),
@@ -210,35 +210,35 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "a suspension says what goes on",
+        "suspension message while training",
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: trains(0), 1: trains(1)}),
         Reason.SUSPENDING,
-        says("the ranks write a last checkpoint"),
+        says("Writing and uploading a final checkpoint"),
     ),
     Row(
-        "of ranks that were not let go",
+        "suspension message before ranks start",
         world(job(restarting(), runPolicy={"suspend": True}), PODS, in_two()),
         Reason.SUSPENDING,
-        says("no rank runs: the pods go"),
+        says("No ranks are running. Deleting the pods."),
     ),
     Row(
-        "of a command",
+        "suspension message for a custom script",
         world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: trains(0)}),
         Reason.SUSPENDING,
-        says("the ranks are asked to stop"),
+        says("Stopping the ranks"),
     ),
     Row(
-        "of a command that keeps checkpoints",
+        "suspension message for a custom script with checkpoints",
         world(
             job(status(), command=["python", "x.py"], checkpoint={"path": "s3://ckpt/a"}, runPolicy={"suspend": True}),
             PODS,
             {0: trains(0)},
         ),
         Reason.SUSPENDING,
-        says("the ranks write a last checkpoint"),
+        says("Writing and uploading a final checkpoint"),
     ),
     Row(
-        "and that S3 was waited for in vain",
+        "suspension message after an upload timeout",
         world(
             job(
                 status(State.SUSPENDING, reason="Suspending", state_since="2026-11-30T11:50:00Z"),
@@ -248,10 +248,10 @@ ROWS: tuple[Row, ...] = (
             {0: ended(0, 75), 1: ended(1, 75)},
         ),
         Reason.SUSPENDING,
-        every(says("was not in S3 within", "the pods go without it"), deletes("tiny-0-0", "tiny-1-1")),
+        every(says("was not uploaded to S3 within", "Deleting the pods without it"), deletes("tiny-0-0", "tiny-1-1")),
     ),
     Row(
-        "nor is a stop waited for that can not be told",
+        "suspension immediately deletes pods of another installation",
         world(job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}), ELSEWHERE, {}),
         Reason.SUSPENDING,
         deletes("tiny-0-0", "tiny-1-1"),
@@ -262,18 +262,18 @@ ROWS: tuple[Row, ...] = (
         Reason.RESUMED,
         every(attempt(2, False, State.PENDING), lambda p: p.status.parent == 1),
     ),
-    # impossible
+    # Invalid specs
     Row(
-        "a contradiction of label and block",
+        "the watchdog label contradicts the spec",
         world(job(problems=((Reason.INVALID_SPEC, "both"),))),
         Reason.INVALID_SPEC,
         no_action,
     ),
     Row(
-        "training without a place for checkpoints, where no policy refuses it",
+        "the checkpoint path is missing",
         world(job(checkpoint={"run": "team/tiny"})),
         Reason.INVALID_SPEC,
-        every(no_action, says("checkpoint.path is missing", "s3://")),
+        every(no_action, says("checkpoint.path is required", "s3://")),
     ),
     Row(
         "a memory tier that does not fit",
@@ -282,13 +282,13 @@ ROWS: tuple[Row, ...] = (
         every(no_action, says("1 MiB")),
     ),
     Row(
-        "a model whose layers no rank can gather",
+        "the model is too large for a rank",
         world(job(training={"steps": 100, "model": {"preset": "DeepSeek-V3"}})),
         Reason.INVALID_SPEC,
         every(no_action, says("671 billion parameters", "GiB a rank (weights ", "set training.expertParallel")),
     ),
     Row(
-        "labels edited while it trains",
+        "an invalid label edit does not stop training",
         world(job(status(), problems=((Reason.INVALID_SPEC, "both"),)), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
         no_action,

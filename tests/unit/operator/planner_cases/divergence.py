@@ -1,4 +1,4 @@
-"""A model whose numbers went wrong: back to before that, or the end. Rows of test_planner."""
+"""Planner test cases for divergence and rollback."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import FailureRecord, PendingRollback, SkippedSamples
@@ -35,7 +35,7 @@ FAILED = AgentFailure(reason="RankExited", message="", rank=1, fingerprint="bad"
 
 
 def diverged(asked: Rollback) -> dict[int, Report]:
-    """The slot whose rank ended first tells of it; the other one is a moment behind."""
+    """Build reports in which slot 1 requests a rollback while slot 0 still appears to be training."""
     return {0: trains(0), 1: ended(1, 1, rollback=asked, failure=FAILED)}
 
 
@@ -54,7 +54,7 @@ def asks(plan: Plan) -> bool:
 
 
 def skips(*expected: SkippedSamples) -> Check:
-    """In the link of the attempt that is released, which the agents get too; and nothing is left to be asked."""
+    """Check that the skipped samples are in the lineage and the directives, and that no rollback is pending."""
 
     def check(plan: Plan) -> bool:
         told = [directive.lineage[-1] for directive in plan.directives.values()]
@@ -66,7 +66,7 @@ def skips(*expected: SkippedSamples) -> Check:
 
 
 def after_it(*held: int, now: JobStatus | None = None, **run: object) -> World:
-    """Attempt 2 is to be released, with these steps of attempt 1 in memory."""
+    """Build a world in which attempt 2 is about to start, with snapshots of these steps from attempt 1."""
     copies = tuple(checkpoint(step) for step in held)
     reports = {
         0: quiet(0, 2, local_checkpoints=copies, run=run_state(2, **run)),
@@ -94,83 +94,83 @@ MADE_ONE = {
 
 ROWS: tuple[Row, ...] = (
     Row(
-        "the trainer asks to go back",
+        "the trainer requests a rollback",
         world(job(status()), PODS, diverged(BACK)),
         Reason.ROLLED_BACK,
         every(attempt(2, False, State.RESTARTING), asks, says("bad in a row")),
     ),
     Row(
-        "an attempt that is over asks for nothing",
+        "a rollback request from an old attempt is ignored",
         world(job(status(attempt=2)), PODS, {0: trains(0, 2), 1: trains(1, 1, rollback=BACK)}),
         Reason.AGENT_RESTARTED,
     ),
     Row(
-        "without watchdog nothing goes back",
+        "no rollback without the watchdog",
         world(job(status(), watchdog=False), PODS, diverged(BACK)),
         Reason.WATCHDOG_OFF,
         every(attempt(1, True, State.FAILED), lambda plan: plan.status.rollback is None),
     ),
     Row(
-        "where no checkpoint helps the job ends",
+        "divergence without a rollback target fails the job",
         world(job(status()), PODS, diverged(NO_USE)),
         Reason.DIVERGED,
         every(attempt(1, True, State.FAILED), says("1024 samples")),
     ),
     Row(
-        "a third time without getting on is the end",
+        "a third rollback without progress fails the job",
         world(job(status(failure_history=went_back(15, 16), highest_step=17)), PODS, diverged(BACK)),
         Reason.DIVERGED,
         every(attempt(1, True, State.FAILED), says("bad in a row", "2 times", "learningRate.peak")),
     ),
     Row(
-        "a third time after a long way is not",
+        "a third rollback is allowed after enough progress",
         world(job(status(failure_history=went_back(15, 3000), highest_step=3002)), PODS, diverged(BACK)),
         Reason.ROLLED_BACK,
         asks,
     ),
     Row(
-        "the newest checkpoint is suspect, the one before is not",
+        "rollback restores the newest checkpoint before its target",
         after_it(16, 12, 8),
         Reason.RESTORING,
         every(restores(12, 1, "memory", "memory"), skips(SKIPPED)),
     ),
     Row(
-        "where all are suspect the oldest will do",
+        "rollback restores the oldest checkpoint if all are after its target",
         after_it(16, 15, manifests=(checkpoint(14),)),
         Reason.RESTORING,
         every(restores(14, 1, "s3", "s3"), skips(SKIPPED)),
     ),
     Row(
-        "with the store away an older one may be there",
+        "rollback waits for S3 if it may have a better checkpoint",
         after_it(8, now=restarting(rollback=WANTED, last_committed=committed(16)), store=StoreState.UNREACHABLE),
         Reason.WAITING_FOR_STORE,
     ),
     Row(
-        "unless memory has the newest that may be used",
+        "rollback does not wait for S3 if its target is in memory",
         after_it(13, now=restarting(rollback=WANTED, last_committed=committed(16)), store=StoreState.UNREACHABLE),
         Reason.RESTORING,
         restores(13, 1, "memory", "memory"),
     ),
     Row(
-        "without any checkpoint it begins anew, without the samples",
+        "rollback without checkpoints starts from zero and skips the samples",
         after_it(),
         Reason.NO_CHECKPOINT_YET,
         every(from_zero, skips(SKIPPED)),
     ),
     Row(
-        "what was left out stays left out after a failure before the next checkpoint",
+        "skipped samples survive a failure before the next checkpoint",
         world(job(CAME_TO_NOTHING), PODS, AGAIN),
         Reason.RESTORING,
         every(restores(12, 1, "s3", "s3"), skips(SKIPPED)),
     ),
     Row(
-        "a checkpoint that was made without the samples knows of them",
+        "skips stored in a checkpoint are not repeated in the lineage",
         world(job(CAME_TO_NOTHING), PODS, MADE_ONE),
         Reason.RESTORING,
         every(restores(20, 2, "s3", "s3"), skips()),
     ),
     Row(
-        "went back twice",
+        "skips of two rollbacks accumulate",
         world(
             job(
                 CAME_TO_NOTHING.model_copy(

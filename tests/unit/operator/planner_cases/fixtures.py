@@ -1,4 +1,4 @@
-"""Words for the rows of the planner's table: how a situation is made, and what must follow."""
+"""World builders and plan checks shared by the planner's test cases."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -57,30 +57,30 @@ def unmoved(slot: int) -> RankState:
 
 
 def never_out(slot: int, seconds: float = 700.0) -> Report:
-    """Of a rank that has made its last step and does not end."""
+    """Build the report of a rank that has completed its last step but does not exit."""
     return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, stalled_seconds=seconds),))
 
 
 def stopped(slot: int, seconds_ago: float) -> Report:
-    """Of a rank that ended because it was asked to."""
+    """Build the report of a rank that exited on a stop signal."""
     rank = RankState(rank=slot, phase=Phase.EXIT, step=17, exit_code=75, stalled_seconds=seconds_ago)
     return report(slot, 1, AgentState.EXITED, ranks=(rank,))
 
 
 def silent(of: World, slot: int, seconds: float) -> World:
-    """The agent of this slot was last heard so many seconds ago."""
+    """Disconnect a slot's agent, with its last heartbeat `seconds` ago."""
     uid = of.current[slot].uid
     gone = replace(of.agents[uid], connected=False, heard_seconds_ago=seconds)
     return replace(of, agents={**of.agents, uid: gone})
 
 
 def drained(of: World, slot: int) -> World:
-    """The slot's pod is deleted, and its agent still heard."""
+    """Mark a slot's pod as terminating while its agent stays connected."""
     return replace(of, pods=tuple(replace(one, deleting=one.deleting or one.slot == slot) for one in of.pods))
 
 
 def nobody_hears(of: World, slot: int) -> World:
-    """Neither the operator nor the slot beside it, for a minute."""
+    """Make a pod unreachable from both the operator and its peer for a minute."""
     uid = of.current[1 - slot].uid
     missed = PeerHealth(incarnation=of.current[slot].incarnation, unreachable_seconds=60.0)
     beside = replace(of.agents[uid], report=changed(of.agents[uid].report, peers=(missed,)))
@@ -105,7 +105,7 @@ LONG_AGO: Any = {"watched_seconds": 99.0, "seen_seconds_ago": 25.0, "first_secon
 HOUR_AGO: Any = {"watched_seconds": 4000.0, "seen_seconds_ago": 3600.0, "first_seconds_ago": 3600.0}
 BEATS = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
 COLLECTED: Any = {"diagnostics_request_time": "2026-11-30T11:59:45Z", "diagnostics_request_id": 1}
-"""Stacks were asked for, and are there or are not waited for any longer."""
+"""These status fields describe a diagnostics request that is no longer pending."""
 WAITED_FOR = LogObservation(name="beats", watched_seconds=61.0)
 
 
@@ -119,8 +119,7 @@ def printed(
     old: bool = False,
     **fields: Any,
 ) -> World:
-    """A job that trains, with this log rule, whose agents know it and tell of these lines. `exit_code` is that of rank 1. `old`
-    agents do not tell the pattern."""
+    """Build a running job with a log rule and its matches. `exit_code` applies to rank 1. `old` agents report no pattern."""
     watchdog = {"mode": mode, "logRules": [rule] if rule is not None else []}
     of = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
     patterns = {one.name: one.pattern for one in followed(of) if not old}
@@ -186,8 +185,7 @@ def no_action(plan: Plan) -> bool:
 
 
 def unfit(now: JobStatus, *slots: int, free: bool = True, new: bool = False, **fields: Any) -> World:
-    """The interface of these slots' pods is down, and a node like theirs may be free. `fields` are of all reports. `new`:
-    the pods were made since the ranks ended."""
+    """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
     advice = "up are eth0, lo; delete the job and apply it again with another"
     down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
     reports = {slot: quiet(slot, 2, **fields) for slot in (0, 1)}
@@ -206,7 +204,7 @@ def in_two(**fields: object) -> dict[int, Report]:
 
 
 def kept(**fields: object) -> dict[int, Report]:
-    """The pod of slot 1 is new, and slot 0 has a copy of what its ranks had."""
+    """Build reports in which slot 1 has a new pod and slot 0 holds replicas of its snapshots."""
     copies = (checkpoint(17), checkpoint(16))
     return {0: quiet(0, 2, local_checkpoints=copies, replica_checkpoints=copies, **fields), 1: quiet(1, 2)}
 
@@ -254,10 +252,10 @@ ASKED_TO_END: dict[str, Any] = {
             attempt=1,
         ),
     ),
-    "last_failure": Failure(reason="PodDeleted", message="was asked to end", slot=1, at=_AT, attempt=1),
+    "last_failure": Failure(reason="PodDeleted", message="was terminated", slot=1, at=_AT, attempt=1),
     "restarts": RestartCounts(total=1, disruption=1),
 }
-"""The pod of slot 1, in attempt 1."""
+"""These status fields record the deletion of slot 1's pod in attempt 1."""
 OVER_ITS_LIMIT = pod(
     1,
     phase="Failed",
@@ -267,7 +265,7 @@ OVER_ITS_LIMIT = pod(
 
 
 def full_disk(used: str) -> Pod:
-    """Evicted as its node's disk was full."""
+    """Build a pod that was evicted for disk pressure on its node."""
     message = (
         "The node was low on resource: ephemeral-storage. Threshold quantity: 107374182400, available: 94371840Ki. "
         f"Container trainer was using {used}, request is 0, has larger consumption of ephemeral-storage. "

@@ -1,4 +1,4 @@
-"""The next attempt: from which checkpoint, and when. Rows of test_planner."""
+"""Planner test cases for preparing a restart and selecting its checkpoint."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
@@ -52,7 +52,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 
 
 def failed_checks(until: str) -> JobStatus:
-    """A node is given up for a day."""
+    """Build a status in which nodes a and b are excluded for failed preflight checks."""
     return RAN_BEFORE.model_copy(
         update={
             "excluded_nodes": tuple(
@@ -66,9 +66,9 @@ def failed_checks(until: str) -> JobStatus:
 JUST_FAILED = failed_checks("2026-12-01T11:59:30Z")
 
 ROWS: tuple[Row, ...] = (
-    # recovery
+    # Recovery
     Row(
-        "old ranks still end",
+        "a restart waits for old ranks to exit",
         world(job(restarting()), PODS, {0: quiet(0, 2), 1: report(1, 1, AgentState.KILLING)}),
         Reason.QUIESCING,
         runs(),
@@ -80,7 +80,7 @@ ROWS: tuple[Row, ...] = (
         every(creates(2), lambda p: p.status.next_incarnation == 3),
     ),
     Row(
-        "its memory is saved first",
+        "a terminating pod uploads its snapshot first",
         drained(
             world(
                 job(restarting()), PODS, {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in (0, 1)}
@@ -91,7 +91,7 @@ ROWS: tuple[Row, ...] = (
         every(no_action, lambda p: p.directives["pod-1-1"].save == checkpoint(17)),
     ),
     Row(
-        "ranks that can not be ended",
+        "a pod with unkillable ranks is replaced",
         world(
             job(restarting()),
             PODS,
@@ -103,9 +103,9 @@ ROWS: tuple[Row, ...] = (
         Reason.QUIESCING,
         every(deletes("tiny-1-1"), lambda p: all(a.grace_seconds != 0 for a in p.actions if isinstance(a, DeletePod))),
     ),
-    # checks that fail in a pod of a job that has run before
+    # Preflight failures in a job that has run before
     Row(
-        "its node is left",
+        "a preflight failure excludes the node",
         unfit(RAN_BEFORE, 1),
         Reason.PREFLIGHT_FAILED,
         every(
@@ -113,30 +113,32 @@ ROWS: tuple[Row, ...] = (
             avoids("node1"),
             lambda p: (
                 p.urgent
-                and p.message == f"network.interface ib0 is down ({PODS[1].place}); its pods go to another node"
+                and p.message
+                == f"Preflight failed ({PODS[1].place}): network.interface ib0 is down."
+                " The pods on node node1 are moving to another node."
             ),
         ),
     ),
     Row(
-        "no other node is free",
+        "preflight fails and no other node is free",
         unfit(RAN_BEFORE, 1, free=False),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("mend node node1"), lambda p: "delete" not in p.message),
+        every(no_action, avoids(), says("Repair node node1"), lambda p: "delete" not in p.message),
     ),
     Row(
-        "a link may come back",
+        "a recent preflight failure may be temporary",
         unfit(restarting(failure_history=ledger(17), state_since="2026-11-30T11:59:30Z"), 1),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("a link may come back")),
+        every(no_action, avoids(), says("the problem may be temporary")),
     ),
     Row(
-        "the pod holds a newer checkpoint than S3",
+        "preflight fails in a pod with a newer checkpoint than S3",
         unfit(RAN_BEFORE, 1, local_checkpoints=(checkpoint(16),)),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("a newer checkpoint than S3")),
     ),
     Row(
-        "S3 has none at all",
+        "preflight fails in a pod with the only checkpoint",
         unfit(
             restarting(failure_history=ledger(17), state_since="2026-11-29T00:00:00Z"),
             1,
@@ -146,31 +148,31 @@ ROWS: tuple[Row, ...] = (
         every(no_action, avoids(), says("a newer checkpoint than S3")),
     ),
     Row(
-        "other nodes failed the checks, too, and it is a new pod",
+        "a pod stops moving after preflight failed on two other nodes",
         unfit(JUST_FAILED, 1, new=True),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids("a", "b"), says("as on a and b before: mend one of these nodes")),
+        every(no_action, avoids("a", "b"), says("also failed on a and b. Repair one of these nodes")),
     ),
     Row(
-        "nodes of one rack fail them together",
+        "preflight fails on several nodes together",
         unfit(JUST_FAILED, 1),
         Reason.PREFLIGHT_FAILED,
         every(deletes("tiny-1-1"), avoids("a", "b", "node1")),
     ),
     Row(
-        "other nodes failed them hours ago",
+        "old preflight failures do not prevent a move",
         unfit(failed_checks("2026-12-01T06:00:00Z"), 1, new=True),
         Reason.PREFLIGHT_FAILED,
         every(deletes("tiny-1-1"), avoids("a", "b", "node1")),
     ),
     Row(
-        "the checks fail in every pod",
+        "preflight fails in every pod",
         unfit(RAN_BEFORE, 0, 1),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("slot 0", "apply it again with another")),
     ),
     Row(
-        "the job has never run",
+        "preflight fails in a job that has never run",
         unfit(restarting(), 1),
         Reason.PREFLIGHT_FAILED,
         every(no_action, avoids(), says("slot 1", "apply it again with another")),
@@ -207,7 +209,7 @@ ROWS: tuple[Row, ...] = (
         restores(16, 1, "memory", "s3"),
     ),
     Row(
-        "two attempts' copies of one step are two checkpoints",
+        "snapshots of the same step from different attempts are not mixed",
         world(
             job(
                 restarting(
@@ -229,7 +231,7 @@ ROWS: tuple[Row, ...] = (
         restores(15, 2, "memory", "memory"),
     ),
     Row(
-        "a dead branch is not used",
+        "an abandoned branch is not used",
         world(
             job(
                 restarting(
@@ -262,7 +264,7 @@ ROWS: tuple[Row, ...] = (
         restores(8, 1, "s3", "s3"),
     ),
     Row(
-        "nor where every pod has a copy of it in its memory",
+        "a quarantined snapshot is not used",
         world(
             job(restarting(last_committed=committed(10), quarantined=(BAD_17,))),
             PODS,
@@ -272,7 +274,7 @@ ROWS: tuple[Row, ...] = (
         restores(16, 1, "memory", "memory"),
     ),
     Row(
-        "a refused manifest is said",
+        "a rejected manifest is reported",
         world(
             job(restarting()),
             PODS,
@@ -297,7 +299,7 @@ ROWS: tuple[Row, ...] = (
         every(lambda p: p.status.state is State.FAILED, runs()),
     ),
     Row(
-        "never step 0 beside refused manifests",
+        "never step 0 if manifests were rejected",
         world(job(restarting()), PODS, in_two(run=run_state(2, refused=("8.a1: altered",)))),
         Reason.CHECKPOINTS_LOST,
         says("8.a1: altered"),
@@ -306,16 +308,16 @@ ROWS: tuple[Row, ...] = (
         "never step 0 of a run that another job trained",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, attempts=(Attempt(attempt=3),))), 1: quiet(1, 1)}),
         Reason.CHECKPOINTS_LOST,
-        says("attempt 3 of this run wrote checkpoints", "none can be restored"),
+        says("Attempt 3 of this run wrote checkpoints", "no checkpoint can be restored"),
     ),
     Row(
-        "an attempt whose first commit was cut off committed nothing",
+        "an interrupted first commit is not a lost checkpoint",
         world(job(restarting()), PODS, in_two(run=run_state(2, attempts=(Attempt(attempt=1),)))),
         Reason.NO_CHECKPOINT_YET,
         every(from_zero, runs(0, 1)),
     ),
     Row(
-        "what can not be read is named",
+        "unreadable checkpoints are listed",
         world(
             job(
                 JobStatus.model_validate(
@@ -327,7 +329,7 @@ ROWS: tuple[Row, ...] = (
             in_two(run=run_state(2, manifests=(checkpoint(8),))),
         ),
         Reason.CHECKPOINTS_LOST,
-        says("8.a1 can not be read", "the last of them: crc"),
+        says("8.a1 cannot be read", "last error: crc"),
     ),
     Row(
         "S3 down, memory is enough",
@@ -381,21 +383,21 @@ ROWS: tuple[Row, ...] = (
         Reason.CREATING_PODS,
         every(creates(2), lambda p: p.status.attempt == 2),
     ),
-    # copies in the neighbours' memory
+    # Peer replicas
     Row(
-        "a new pod takes its part from its neighbour",
+        "a new pod restores from a peer replica",
         world(job(restarting(last_committed=committed(10))), PODS, kept(run=HELD_10)),
         Reason.RESTORING,
-        every(restores(17, 1, "memory", "peer"), says("that of slot 1 from the neighbour's")),
+        every(restores(17, 1, "memory", "peer"), says("using peer replicas for slot 1")),
     ),
     Row(
-        "what the neighbour has turned out to be damaged",
+        "a corrupt peer replica is skipped",
         world(job(restarting(last_committed=committed(10), quarantined=(BAD_17,))), PODS, kept(run=HELD_10)),
         Reason.RESTORING,
         restores(16, 1, "memory", "peer"),
     ),
     Row(
-        "with the store away the neighbour's memory is enough",
+        "S3 down, a peer replica is enough",
         world(
             job(restarting(last_committed=committed(10))),
             PODS,

@@ -1,4 +1,4 @@
-"""Ranks that train, that fail, and that stand still (all of it: test_hanging). Rows of test_planner."""
+"""Planner test cases for jobs whose ranks are training, failing or stalled."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import RestartBudget
@@ -58,24 +58,24 @@ WELL = Node(name="node1", ready=True, unreachable=False)
 TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
 
 ROWS: tuple[Row, ...] = (
-    # ranks that do not move (all of it: test_hanging)
+    # Stalls
     Row(
-        "ranks that stand still are asked where",
+        "a stall requests diagnostics",
         world(job(status()), PODS, {slot: trains(slot, ranks=(unmoved(slot),)) for slot in (0, 1)}),
         Reason.STALLED,
         every(
             attempt(1, True, State.RUNNING), lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1}
         ),
     ),
-    # running
+    # Training
     Row(
-        "the first steps are made",
+        "the first step makes the job Running",
         world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_action),
     ),
     Row(
-        "ranks that have run for ten minutes may have got somewhere",
+        "minimum uptime is reached after ten minutes",
         world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
         lambda p: p.status.min_uptime_reached,
@@ -88,13 +88,13 @@ ROWS: tuple[Row, ...] = (
     ),
     Row("a healthy job is left alone", HEALTHY, Reason.TRAINING, every(no_action, runs(0, 1))),
     Row(
-        "silence is no fault",
+        "missing reports are not a fault",
         world(job(status()), PODS, {}),
         Reason.TRAINING,
         every(no_action, attempt(1, True, State.RUNNING)),
     ),
     Row(
-        "a silent agent is no fault",
+        "a disconnected agent is not a fault",
         replace(
             HEALTHY,
             agents={uid: replace(a, connected=False, heard_seconds_ago=300.0) for uid, a in HEALTHY.agents.items()},
@@ -103,31 +103,31 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "operator back, only slot 1 heard",
+        "only slot 1 has reconnected",
         world(job(status()), PODS, {1: trains(1)}),
         Reason.TRAINING,
         every(no_action, runs(1)),
     ),
     Row(
-        "a quiet slot is not told to run without rendezvous",
+        "ranks do not start without a rendezvous address",
         world(job(status()), PODS, {1: quiet(1, 1)}),
         Reason.TRAINING,
         runs(),
     ),
-    # silence (all of it: test_silence)
+    # Missed heartbeats
     Row(
-        "a pod that neither the operator nor its neighbour hears",
+        "a pod unreachable from the operator and its peer is lost",
         nobody_hears(HEALTHY, 1),
         Reason.POD_LOST,
         every(attempt(2, False, State.RESTARTING), no_action, says("tiny-1-1", "node1", "60 s")),
     ),
     Row(
-        "it is made anew once the attempt is numbered",
+        "a lost pod is replaced in the next attempt",
         nobody_hears(world(job(restarting()), PODS, {0: quiet(0, 2), 1: trains(1)}), 1),
         Reason.POD_LOST,
         every(attempt(2, False, State.RESTARTING), deletes("tiny-1-1")),
     ),
-    # failure
+    # Failures
     Row(
         "a killed rank",
         world(job(status()), PODS, ONE_DEAD),
@@ -172,7 +172,7 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "a pod that was evicted as its node's disk was full",
+        "a pod evicted for disk pressure",
         world(job(status()), (pod(0), full_disk("3Gi")), {0: trains(0)}),
         Reason.POD_EVICTED,
         attempt(2, False, State.RESTARTING),
@@ -184,13 +184,13 @@ ROWS: tuple[Row, ...] = (
         says("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
     ),
     Row(
-        "a pod whose node was taken out of the cluster",
+        "a pod whose node was deleted",
         world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: trains(0)}),
         Reason.NODE_LOST,
         every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
     Row(
-        "a pod that was evicted for what it wrote itself",
+        "a pod evicted for exceeding its storage limit",
         world(job(status()), (pod(0), OVER_ITS_LIMIT), {0: trains(0)}),
         Reason.STORAGE_EXCEEDED,
         every(
@@ -200,7 +200,7 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     Row(
-        "one that was asked to end for it, as is known when it has ended",
+        "a storage eviction whose cause is reported late",
         world(
             job(status(attempt=2, **ASKED_TO_END)),
             (pod(0), OVER_ITS_LIMIT, pod(1, 2)),
@@ -210,7 +210,7 @@ ROWS: tuple[Row, ...] = (
         every(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
     ),
     Row(
-        "and once more, and once more",
+        "three storage evictions are a crash loop",
         world(
             job(status(failure_history=ledger(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed"))),
             (pod(0), OVER_ITS_LIMIT),
@@ -220,25 +220,25 @@ ROWS: tuple[Row, ...] = (
         every(attempt(1, True, State.FAILED), says("3 times without progress past step 17", "cache.size")),
     ),
     Row(
-        "a pod that is being evicted, whose peers fail for it",
+        "an eviction explains the failures of peers",
         world(job(status()), (pod(0), pod(1, status_reason="EvictionByEvictionAPI")), {0: BROKEN, 1: trains(1)}),
         Reason.POD_EVICTED,
         every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
     Row(
-        "a pod that somebody's taint has ended",
+        "a pod evicted by a taint",
         world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": WELL}),
         Reason.POD_EVICTED,
         every(attempt(2, False, State.RESTARTING), says("was evicted for a taint of its node")),
     ),
     Row(
-        "one that was ended because its node is away",
+        "a pod evicted from an unready node",
         world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(WELL, ready=False)}),
         Reason.NODE_LOST,
         says("is lost with its node"),
     ),
     Row(
-        "a pod that ended",
+        "a failed pod",
         world(job(status()), (pod(0), pod(1, phase="Failed", exit_message="exit code 3")), {0: trains(0)}),
         Reason.POD_FAILED,
         says("exit code 3"),
@@ -270,7 +270,7 @@ ROWS: tuple[Row, ...] = (
         says("OOMKilled, exit code 137; raise limits.memory"),
     ),
     Row(
-        "a container that was out of memory, whose peers fail for it",
+        "an OOM kill explains the failures of peers",
         world(
             job(status()),
             (pod(0), pod(1, exit_message="OOMKilled, exit code 137", oom_killed=True)),
@@ -280,7 +280,7 @@ ROWS: tuple[Row, ...] = (
         says("slot 1", "raise limits.memory"),
     ),
     Row(
-        "and one that Kubernetes starts anew after a pause",
+        "an OOM-killed container in CrashLoopBackOff",
         silent(
             world(
                 job(status()),
@@ -297,7 +297,7 @@ ROWS: tuple[Row, ...] = (
         says("slot 1", "raise limits.memory"),
     ),
     Row(
-        "a sidecar that Kubernetes starts anew after a pause is none of the ranks' business",
+        "a sidecar in CrashLoopBackOff is ignored",
         world(
             job(status()),
             (pod(0), pod(1, waiting_reason="CrashLoopBackOff", running_since=NOW)),
@@ -307,7 +307,7 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "an agent that lost its memory",
+        "an agent that lost its state",
         world(job(status()), PODS, {0: trains(0), 1: quiet(1, 0)}),
         Reason.AGENT_RESTARTED,
         attempt(2, False, State.RESTARTING),
@@ -319,67 +319,67 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "whom ranks stopped for is about to be known",
+        "an unexplained stop waits for its cause",
         world(job(status()), PODS, {0: stopped(0, 1.0), 1: trains(1)}),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
     Row(
-        "or it is not",
+        "the wait for the cause of a stop times out",
         world(job(status()), PODS, {0: stopped(0, 6.0), 1: trains(1)}),
         Reason.RANK_STOPPED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "a peer that was cut off a moment ago may be the cause",
+        "a rank failure waits for a recently disconnected peer",
         silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 2.0),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_action),
     ),
     Row(
-        "one that has been cut off for longer is not waited for",
+        "the wait for a disconnected peer times out",
         silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 6.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "after its start the operator waits for the agents of the others: agents come back after 10 s",
+        "a rank failure waits for agents after an operator restart",
         replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=12.0),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_action),
     ),
     Row(
-        "not for ever",
+        "the wait for reconnecting agents times out",
         replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=16.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "a rank that lost its connection to another says that one failed, whose agent has not spoken since",
+        "a connection error waits for the peer's next report",
         heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.6),
         Reason.TRAINING,
         every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
     Row(
-        "once it has spoken, and its rank lives, nobody else is to blame",
+        "a connection error is the cause if the peer is healthy",
         heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.05),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "what failed first is told by when it was heard, too",
+        "failure order accounts for the age of reports",
         heard_ago(world(job(status()), PODS, {0: LATER, 1: KILLED}), 1, 0.9),
         Reason.RANK_KILLED,
         every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].rank == 1),
     ),
     Row(
-        "ranks that end well too early are not done",
+        "exit code 0 before the last step is a failure",
         world(job(status()), PODS, {0: ended(0, 0), 1: ended(1, 0)}),
         Reason.RANK_STOPPED,
         every(attempt(2, False, State.RESTARTING), says("before its last step")),
     ),
     Row(
-        "a checkpoint that can not be restored",
+        "a checkpoint that cannot be restored",
         world(
             job(status()),
             PODS,
@@ -394,7 +394,7 @@ ROWS: tuple[Row, ...] = (
         lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(16, 1)],
     ),
     Row(
-        "the last step's checkpoint can not be restored",
+        "the final checkpoint cannot be restored",
         world(job(FROM_100), PODS, {0: report(0, 2, AgentState.QUIESCED, restore_failed=DAMAGED), 1: quiet(1, 2)}),
         Reason.RESTORE_FAILED,
         every(
@@ -403,7 +403,7 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     Row(
-        "a failure after the last step's checkpoint was given up",
+        "a failure after the final checkpoint was abandoned",
         world(job(FROM_90), PODS, {0: trains(0, 3, 93, run=run_state(3, manifests=MANIFESTS)), 1: ended(1, -9, 3, 93)}),
         Reason.RANK_KILLED,
         every(
@@ -415,22 +415,22 @@ ROWS: tuple[Row, ...] = (
         "a failure after the last step's checkpoint is in S3",
         world(job(status(last_committed=committed(100))), PODS, {0: trains(0, 1, 100), 1: ended(1, -9, 1, 100)}),
         Reason.COMPLETED,
-        every(attempt(1, True, State.COMPLETE), says("the last checkpoint is step 100")),
+        every(attempt(1, True, State.COMPLETE), says("The last checkpoint is at step 100")),
     ),
     Row(
-        "the third equal failure without progress",
+        "the third identical failure without progress",
         world(job(status(failure_history=ledger(17, 17), highest_step=17)), PODS, ONE_DEAD),
         Reason.CRASH_LOOP,
         every(attempt(1, True, State.FAILED), no_action),
     ),
     Row(
-        "equal failures with progress go on",
+        "identical failures with progress cause a restart",
         world(job(status(failure_history=ledger(3, 9), highest_step=9)), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "also where a checkpoint from long before was restored in between",
+        "progress after restoring an old checkpoint is not a crash loop",
         world(
             job(status(failure_history=ledger(130, 150), highest_step=199, goodput=accounts.opened(NOW, 170))),
             PODS,
@@ -440,13 +440,13 @@ ROWS: tuple[Row, ...] = (
         every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].step == 170),
     ),
     Row(
-        "a script that fails alike three times in an hour",
+        "a script with three identical failures in an hour",
         world(job(status(failure_history=ledger(17, 17), highest_step=17), command=["python", "x.py"]), PODS, ONE_DEAD),
         Reason.CRASH_LOOP,
-        lambda p: p.message.startswith("3 times in 3600 s: rank 1"),
+        lambda p: p.message.startswith("The job failed 3 times in 3600 s. Rank 1"),
     ),
     Row(
-        "a script that failed alike long ago",
+        "a script with identical failures long ago",
         world(
             job(
                 status(
@@ -462,25 +462,25 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "what costs nothing is not refused for what was spent",
+        "a disruption is exempt from the restart limit",
         world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "the budget is spent",
+        "the restart limit is exceeded",
         world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RESTART_LIMIT_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
     Row(
-        "the budget's window is over",
+        "restarts outside the window do not count",
         world(job(status(budget=RestartBudget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         lambda p: p.status.budget is not None and p.status.budget.used == 1,
     ),
     Row(
-        "a node that is about to go",
+        "a terminating node is drained",
         world(
             job(status()),
             PODS,
@@ -488,6 +488,10 @@ ROWS: tuple[Row, ...] = (
             nodes={"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
         ),
         Reason.DRAINING,
-        every(deletes("tiny-1-1"), attempt(1, True, State.RUNNING), says("node node1 is about to go (taint karpenter")),
+        every(
+            deletes("tiny-1-1"),
+            attempt(1, True, State.RUNNING),
+            says("Node node1 is about to be terminated (taint karpenter"),
+        ),
     ),
 )

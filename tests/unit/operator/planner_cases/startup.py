@@ -1,4 +1,4 @@
-"""From the first look until ranks are let go. Rows of test_planner."""
+"""Planner test cases from the creation of a job until its ranks start."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import UploadState
@@ -38,7 +38,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 )
 
 ROWS: tuple[Row, ...] = (
-    # the beginning
+    # Startup
     Row(
         "a new job gets all its pods at once",
         world(job()),
@@ -52,19 +52,19 @@ ROWS: tuple[Row, ...] = (
         every(creates(0), says("exceeded quota"), lambda p: p.urgent),
     ),
     Row(
-        "pods of a deleted namesake end first",
+        "pods of a deleted job with the same name terminate first",
         world(job(), foreign_pods=("tiny-0-0",)),
         Reason.WAITING_FOR_OLD_PODS,
         every(creates(), says("tiny-0-0")),
     ),
     Row(
-        "a pod that fits nowhere",
+        "an unschedulable pod",
         world(job(FIRST), (pod(0, phase="Pending", unschedulable="0/1 nodes: cpu"), pod(1))),
         Reason.UNSCHEDULABLE,
         says("tiny-0-0", "0/1 nodes"),
     ),
     Row(
-        "a pod that the kubelet can not start",
+        "a pod that the kubelet cannot start",
         world(
             job(FIRST),
             (pod(0, phase="Pending", waiting_reason="ContainerCreating"), pod(1)),
@@ -100,14 +100,14 @@ ROWS: tuple[Row, ...] = (
         says('secret "s3" not found'),
     ),
     Row(
-        "an agent that ends again and again",
+        "an agent that keeps crashing",
         world(job(NUMBERED), (pod(0), pod(1, restarts=3, exit_message="exit code 1")), {0: quiet(0, 1)}),
         Reason.POD_FAILED,
         says("tiny-1-1", "exit code 1"),
     ),
     Row("agents connect", world(job(FIRST), PODS, {1: quiet(1, 0)}), Reason.WAITING_FOR_AGENTS, says("tiny-0-0")),
     Row(
-        "the store does not answer at first",
+        "S3 is unreachable at startup",
         world(
             job(FIRST),
             PODS,
@@ -133,7 +133,7 @@ ROWS: tuple[Row, ...] = (
         every(attempt(1, False, State.PENDING), lambda p: p.urgent and runs()(p)),
     ),
     Row(
-        "the store goes away before the first attempt has claimed the run",
+        "S3 becomes unreachable before the run is claimed",
         world(
             job(NUMBERED),
             PODS,
@@ -146,7 +146,7 @@ ROWS: tuple[Row, ...] = (
         says("timeout"),
     ),
     Row(
-        "a run of which somebody has copied the checkpoints alone",
+        "a run copied without its attempt records",
         world(
             job(FIRST),
             PODS,
@@ -156,7 +156,7 @@ ROWS: tuple[Row, ...] = (
         every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
     ),
     Row(
-        "what its records do not tell of counts, too",
+        "a checkpoint without an attempt record is restored",
         world(
             job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
             PODS,
@@ -166,13 +166,13 @@ ROWS: tuple[Row, ...] = (
         restores(5000, 3, "s3", "s3"),
     ),
     Row(
-        "a spec that can not run keeps no deadline running",
+        "deadlines do not run while the spec is invalid",
         world(job(problems=((Reason.INVALID_SPEC, "both"),), runPolicy={"startupDeadlineSeconds": 60})),
         Reason.INVALID_SPEC,
         lambda p: p.status.start_time is None,
     ),
     Row(
-        "higher than any number the run has seen",
+        "the first attempt is numbered above all earlier attempts",
         world(
             job(FIRST),
             PODS,
@@ -199,7 +199,7 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     Row(
-        "above ranks whose status was removed, from what they have committed since slot 0 looked",
+        "a deleted status is rebuilt from the agents' latest commits",
         world(
             job(FIRST),
             PODS,
@@ -209,7 +209,7 @@ ROWS: tuple[Row, ...] = (
         every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
     ),
     Row(
-        "the run is another living job's",
+        "another existing job owns the run",
         world(
             job(FIRST),
             PODS,
@@ -227,7 +227,7 @@ ROWS: tuple[Row, ...] = (
         every(says("team/first"), lambda p: p.status.attempt == 0),
     ),
     Row(
-        "the run's owner is not yet looked for",
+        "the run's owner has not been looked up yet",
         world(
             job(FIRST),
             PODS,
@@ -240,7 +240,7 @@ ROWS: tuple[Row, ...] = (
         lambda p: p.status.attempt == 0,
     ),
     Row(
-        "the run's owner is of another cluster",
+        "the run's owner is in another cluster",
         world(
             job(FIRST),
             PODS,
@@ -250,7 +250,7 @@ ROWS: tuple[Row, ...] = (
         says("ciuic.io/take-over-run: far"),
     ),
     Row(
-        "unless the annotation names it",
+        "the annotation allows a takeover from another cluster",
         world(
             job(FIRST, take_over="far"),
             PODS,
@@ -260,7 +260,7 @@ ROWS: tuple[Row, ...] = (
         attempt(3, False, State.PENDING),
     ),
     Row(
-        "resume Never beside checkpoints",
+        "resume Never with existing checkpoints",
         world(
             job(FIRST, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
             PODS,
@@ -311,19 +311,19 @@ ROWS: tuple[Row, ...] = (
         every(says("slot 1", "eth0"), runs()),
     ),
     Row(
-        "an agent still checks",
+        "preflight is still running",
         world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1, preflight=None)}),
         Reason.QUIESCING,
         runs(),
     ),
     Row(
-        "not released before the run is ours",
+        "ranks do not start before the run is claimed",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiet(1, 1)}),
         Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
     Row(
-        "not released on an old look at the run",
+        "ranks do not start with an outdated scan of the run",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiet(1, 1)}),
         Reason.SELECTING_CHECKPOINT,
         runs(),
@@ -335,7 +335,7 @@ ROWS: tuple[Row, ...] = (
         every(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
     ),
     Row(
-        "an applied-again job goes on from its run",
+        "a resubmitted job resumes its run",
         world(
             job(
                 status(
@@ -356,13 +356,13 @@ ROWS: tuple[Row, ...] = (
         restores(16, 3, "s3", "s3"),
     ),
     Row(
-        "an own script has no store",
+        "a custom script starts without checkpoint storage",
         world(job(NUMBERED, command=["python", "x.py"]), PODS, {0: quiet(0, 1, run=None), 1: quiet(1, 1)}),
         Reason.SCRIPT_STARTED,
         every(from_zero, runs(0, 1), lambda p: p.status.step is None),
     ),
     Row(
-        "but for one that keeps its state by ours",
+        "a custom script restores a managed checkpoint",
         world(
             job(
                 restarting(),
@@ -376,7 +376,7 @@ ROWS: tuple[Row, ...] = (
         restores(20, 1, "memory", "memory"),
     ),
     Row(
-        "memory of pods that are all gone is no checkpoint either",
+        "a snapshot leaves the status when all pods are gone",
         world(
             job(
                 status(
@@ -392,7 +392,7 @@ ROWS: tuple[Row, ...] = (
         lambda p: p.status.last_checkpoint == committed(16),
     ),
     Row(
-        "memory that went with its pod is no checkpoint any more",
+        "a snapshot leaves the status when one shard is lost",
         world(
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
@@ -405,7 +405,7 @@ ROWS: tuple[Row, ...] = (
         lambda p: p.status.last_checkpoint == committed(16),
     ),
     Row(
-        "memory that every slot holds is one as long as they do",
+        "a complete snapshot stays in the status",
         world(
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
             PODS,
@@ -418,7 +418,7 @@ ROWS: tuple[Row, ...] = (
         lambda p: p.status.last_checkpoint == MEMORY_20,
     ),
     Row(
-        "an own script is numbered at once",
+        "a custom script gets its attempt number immediately",
         world(job(FIRST, command=["python", "x.py"]), PODS, {}),
         Reason.WAITING_FOR_AGENTS,
         attempt(1, False, State.PENDING),

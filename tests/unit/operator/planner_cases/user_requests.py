@@ -1,4 +1,4 @@
-"""What people and their rules ask for: another installation, log rules, restarts, nodes to be avoided. Rows of test_planner."""
+"""Planner test cases for operator reinstallation, log rules, manual restarts and manual node exclusion."""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import LogObservation
@@ -31,7 +31,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 
 
 def in_old_words(of: World) -> World:
-    """Agents have not heard of the rule's new pattern yet."""
+    """Change the log rule's pattern in the spec while the agents still report the old one."""
     watching = of.job.watching
     rules = tuple(rule.model_copy(update={"pattern": "^boom!$"}) for rule in watching.log_rules)
     watchdog = watching.model_copy(update={"log_rules": rules})
@@ -39,22 +39,22 @@ def in_old_words(of: World) -> World:
 
 
 ROWS: tuple[Row, ...] = (
-    # the operator was installed in another place
+    # Another operator installation
     Row(
-        "pods of another installation train on",
+        "pods of another installation keep training",
         world(job(status()), ELSEWHERE, {}),
         Reason.TRAINING,
         no_action,
     ),
     Row(
-        "and are replaced where the attempt is a new one anyway",
+        "pods of another installation are replaced at the next restart",
         world(job(restarting()), (pod(0, hub="wss://there#1"), pod(1)), {1: quiet(1, 2)}),
         Reason.CREATING_PODS,
         deletes("tiny-0-0"),
     ),
-    # what ranks print
+    # Log rules
     Row(
-        "a line that a rule is about",
+        "a matching line restarts the job",
         printed(
             {"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)}
         ),
@@ -68,13 +68,13 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     Row(
-        "a line, by an agent of the version before",
+        "a match from an agent that reports no pattern",
         printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)}, old=True),
         Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "a line that the rule was about before it was changed",
+        "a match of an outdated pattern is ignored",
         in_old_words(
             printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)})
         ),
@@ -82,16 +82,16 @@ ROWS: tuple[Row, ...] = (
         no_action,
     ),
     Row(
-        "one after which a restart helps nobody",
+        "action Fail fails the job",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
         ),
         Reason.LOG_RULE_TRIGGERED,
-        every(attempt(1, True, State.FAILED), says("the action of the rule is Fail")),
+        every(attempt(1, True, State.FAILED), says("the rule's action is Fail")),
     ),
     Row(
-        "also where the rank ended right after it",
+        "action Fail takes precedence over a rank failure",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
@@ -101,7 +101,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.FAILED),
     ),
     Row(
-        "but not where a pod is gone, of which its peers may say anything",
+        "action Fail is ignored when a pod is lost",
         replace(
             printed(
                 {"name": "boom", "pattern": "boom", "action": "Fail"},
@@ -113,7 +113,7 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "but not where it ended well",
+        "action Fail is ignored when the rank exited successfully",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
@@ -123,7 +123,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "one that is only told",
+        "action Notify only warns",
         printed(
             {"name": "boom", "pattern": "boom", "action": "Notify"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
@@ -138,7 +138,7 @@ ROWS: tuple[Row, ...] = (
         no_restart_but_told,
     ),
     Row(
-        "in mode Notify nothing is restarted for a line",
+        "mode Notify only warns about a match",
         printed(
             {"name": "boom", "pattern": "boom"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
@@ -148,19 +148,19 @@ ROWS: tuple[Row, ...] = (
         every(attempt(1, True, State.RUNNING), no_restart_but_told),
     ),
     Row(
-        "a shipped rule is not followed while the rank moves on",
+        "a built-in rule is ignored while the rank makes progress",
         printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "and is when it stands still: stacks first",
+        "a built-in rule requests diagnostics when the rank stalls",
         printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, unmoved_seconds=25.0),
         Reason.STALLED,
-        every(attempt(1, True, State.RUNNING), says("CUDA error", "stacks are being collected")),
+        every(attempt(1, True, State.RUNNING), says("CUDA error", "Collecting stack traces")),
     ),
     Row(
-        "and then a restart",
+        "a built-in rule restarts the job after diagnostics",
         printed(
             None,
             {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
@@ -171,7 +171,7 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "also when something was printed just as stacks were collected",
+        "output during diagnostics does not cancel the restart",
         printed(
             None,
             {
@@ -190,13 +190,13 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "but not when it went on after the line, and waits for something since",
+        "a built-in rule is ignored if progress followed the match",
         printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, unmoved_seconds=25.0),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "and when it only prints, and printed nothing more",
+        "a built-in rule restarts a script whose output stopped",
         printed(
             None,
             {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
@@ -207,7 +207,7 @@ ROWS: tuple[Row, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "but not while another rank prints for all",
+        "a built-in rule is ignored while another rank prints",
         printed(
             None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, silent_seconds=(24.0, 5.0)
         ),
@@ -215,7 +215,7 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "nor when one has printed since, as once in some minutes",
+        "a built-in rule is ignored if output followed the match",
         printed(
             None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, silent_seconds=(3600.0, 200.0)
         ),
@@ -223,29 +223,29 @@ ROWS: tuple[Row, ...] = (
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "a line that does not come: stacks first",
+        "a missing line requests diagnostics",
         printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}),
         Reason.STALLED,
         every(
             attempt(1, True, State.RUNNING),
-            says("beats", "within 60 s", "stacks are being collected"),
+            says("beats", "within 60 s", "Collecting stack traces"),
             lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1},
         ),
     ),
     Row(
-        "and a restart when they are there",
+        "a missing line restarts the job after diagnostics",
         printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}, **COLLECTED),
         Reason.LOG_RULE_TRIGGERED,
         every(attempt(2, False, State.RESTARTING), lambda p: p.status.diagnostics_request_time is None),
     ),
     Row(
-        "one rank that prints it speaks for all",
+        "an expected line from one rank is enough",
         printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, seen_seconds_ago=20.0)}),
         Reason.TRAINING,
         no_action,
     ),
     Row(
-        "until none has for too long",
+        "an expected line stops recurring",
         printed(
             BEATS,
             {
@@ -258,20 +258,20 @@ ROWS: tuple[Row, ...] = (
         says("for more than 300 s", "beats"),
     ),
     Row(
-        "after the last line none is waited for",
+        "no line is expected after the stop pattern",
         printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, stopped=True)}),
         Reason.TRAINING,
         no_action,
     ),
     Row(
-        "of a pod that is not heard nobody knows what its ranks print",
+        "a missing line is ignored while an agent is disconnected",
         silent(printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}), 1, 7.0),
         Reason.TRAINING,
         no_action,
     ),
-    # a restart by hand
+    # Manual restarts
     Row(
-        "a restart that is asked for",
+        "a manual restart",
         asked_for(HEALTHY, "2026-11-30T12:00:00Z"),
         Reason.RESTART_REQUESTED,
         every(
@@ -285,50 +285,50 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     Row(
-        "also without watchdog",
+        "a manual restart without the watchdog",
         asked_for(world(job(status(), watchdog=False), PODS, {0: trains(0), 1: trains(1)}), "again"),
         Reason.RESTART_REQUESTED,
         attempt(2, False, State.RESTARTING),
     ),
     Row(
-        "once for each time it is asked",
+        "a restart request is handled only once",
         asked_for(world(job(status(handled_restart_request="again")), PODS, {0: trains(0), 1: trains(1)}), "again"),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
     Row(
-        "ranks that do not run are not restarted again when they do",
+        "a pending start satisfies a restart request",
         asked_for(world(job(restarting()), PODS, in_two()), "again"),
         Reason.NO_CHECKPOINT_YET,
         every(attempt(2, True, State.RESTARTING), lambda p: p.status.handled_restart_request == "again"),
     ),
     Row(
-        "a failure at the same time has the word",
+        "a failure takes precedence over a restart request",
         asked_for(world(job(status()), PODS, ONE_DEAD), "again"),
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
-    # nodes to be avoided
+    # Manual node exclusion
     Row(
-        "a pod on a node to be avoided trains on",
+        "a pod on an excluded node keeps training",
         avoiding(HEALTHY, "node1"),
         Reason.TRAINING,
         no_action,
     ),
     Row(
-        "and is replaced when ranks start anew anyhow",
+        "a pod on an excluded node is replaced at the next restart",
         avoiding(world(job(restarting()), PODS, in_two()), "node1"),
         Reason.CREATING_PODS,
-        every(deletes("tiny-1-1"), says("nodes to be avoided: node1"), attempt(2, False, State.RESTARTING)),
+        every(deletes("tiny-1-1"), says("excluded nodes: node1"), attempt(2, False, State.RESTARTING)),
     ),
     Row(
-        "one that has found no node is made anew for those to be avoided now",
+        "an unscheduled pod is recreated when exclusions change",
         world(job(NUMBERED), (pod(0), pod(1, node=None, phase="Pending", avoids=("node7",)))),
         Reason.CREATING_PODS,
-        every(deletes("tiny-1-1"), says("none any more")),
+        every(deletes("tiny-1-1"), says("excluded nodes: none")),
     ),
     Row(
-        "that no other node is left is said",
+        "the Unschedulable message lists excluded nodes",
         avoiding(
             world(
                 job(NUMBERED),
@@ -337,6 +337,6 @@ ROWS: tuple[Row, ...] = (
             "node7",
         ),
         Reason.UNSCHEDULABLE,
-        says("0/2 nodes", "it keeps off node7"),
+        says("0/2 nodes", "excluded nodes: node7"),
     ),
 )
