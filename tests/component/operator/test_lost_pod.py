@@ -68,7 +68,7 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
                 break
             send(signal.SIGCONT)  # a copy may be there just before the rank says so
             await eventually("it says so", partial(records, "checkpoint", rank=1, step=saved.step))
-        copy = MemoryTier(stays.memory / "neighbour" / "rank-00001", 1, 2)
+        copy = MemoryTier(stays.memory / "replicas" / "rank-00001", 1, 2)
         await eventually("it is beside, too", lambda: saved in {held.checkpoint for held in copy.list_snapshots()})
         await eventually("and the other half", lambda: saved in stays.in_memory(0))
         await eventually("which is told", partial(records, "checkpoint", rank=0, step=saved.step))

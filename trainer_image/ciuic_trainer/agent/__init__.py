@@ -1,1 +1,1 @@
-"""Process 1 of every rank pod: starts, watches and stops the ranks, keeps their checkpoints, speaks with the operator."""
+"""The agent runs as PID 1 of each training pod. It supervises the ranks, stores checkpoints and reports to the operator."""

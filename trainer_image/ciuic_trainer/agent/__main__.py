@@ -1,11 +1,11 @@
-"""Process 1 of a rank pod: `python -m ciuic_trainer.agent`."""
+"""The entry point of a training pod: `python -m ciuic_trainer.agent`."""
 
 import os
 import signal
 
 if __name__ == "__main__":
     asked_to_end: list[int] = []
-    # First of all: the kernel drops a signal for which process 1 has no handler, and the imports take a second or more.
+    # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
     signal.signal(signal.SIGTERM, lambda number, _: asked_to_end.append(number))
 
     from .bootstrap import begin

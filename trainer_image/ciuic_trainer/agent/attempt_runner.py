@@ -180,4 +180,4 @@ class AttemptRunner:
             self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
             return
         origin = f"from {directive.restore.checkpoint}" if directive.restore else "at step 0"
-        logger.info("attempt %s: %s ranks start %s", directive.attempt, count, origin)
+        logger.info("attempt %s: starting %s ranks %s", directive.attempt, count, origin)

@@ -1,6 +1,4 @@
-"""What process 1 of a rank pod does first. What its ranks are forked from imports for seconds: it begins before the agent is
-imported, which takes most of another one. Called by `__main__`, for `serving`.
-"""
+"""Early startup of the agent. It starts the fork server first, so that its slow imports overlap with the agent's own."""
 
 import sys
 from collections.abc import Mapping
@@ -18,19 +16,22 @@ from .util import log
 
 @dataclass(frozen=True)
 class Beginning:
+    """The configuration and resources that are set up before the rest of the agent is imported."""
+
     config: agent_config.AgentConfig
     environ: Mapping[str, str]
     memory: Path
-    """The memory tier's folder."""
+    """The directory of the memory tier, which holds the in-memory checkpoints."""
     launch: Launch
     fork_server: ForkServer | None
-    """It imports already."""
+    """The running fork server, or None if ranks are started by exec."""
 
 
 def begin(environ: Mapping[str, str]) -> Beginning:
+    """Read the agent's configuration, set up the process and start the fork server. Exits if there is no configuration."""
     text = environ.get(agent_config.ENV)
     if text is None:
-        sys.exit(f"{agent_config.ENV} is not set: this is process 1 of a rank pod and is started by the operator")
+        sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
     config = agent_config.decode(text)
     register_environment(environ)
     log.configure_logging()

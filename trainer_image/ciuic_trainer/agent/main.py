@@ -1,4 +1,4 @@
-"""What process 1 of a rank pod does from then on to its end. Called by `__main__`."""
+"""The agent's lifecycle after bootstrap: run the main loop and the operator connection, then exit."""
 
 import asyncio
 import logging
@@ -23,6 +23,7 @@ TERMINATION_LOG = Path("/dev/termination-log")
 
 
 async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) -> int:
+    """Run the agent until it must exit, send a final report and return the exit code."""
     runtime = Runtime(beginning)
     hub = HubClient(beginning.config, token, runtime.reporter.build_report, runtime.handle_directive)
     connection = asyncio.create_task(stay_connected(hub))
@@ -35,7 +36,7 @@ async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) 
 
 
 async def stay_connected(hub: HubClient) -> None:
-    """A mistake of ours in what is said or heard must not leave the ranks without anybody who speaks for them."""
+    """Restart the operator client after an unexpected error, so that a bug cannot disconnect the pod permanently."""
     while True:
         task = asyncio.create_task(hub.run())
         try:
@@ -55,16 +56,16 @@ def redact_termination_message(path: Path) -> None:
 
 
 def main(beginning: Beginning, asked_to_end: Sequence[int] = ()) -> None:
-    """`asked_to_end` holds the signals that came before this, and until the agent hears them itself."""
+    """Run the agent and exit the process. `early_signals` collects any SIGTERM that arrives before the main loop starts."""
     token = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
     code = 1
     try:
-        # Not asyncio.run, which waits for threads in the end: one may look up the operator's name for a minute.
+        # asyncio.run would wait for worker threads at exit, and a DNS lookup can block one for a minute.
         code = asyncio.new_event_loop().run_until_complete(serve(beginning, token, asked_to_end))
     except Exception:
         logger.exception("the agent failed with an unexpected error")
     finally:
         redact_termination_message(TERMINATION_LOG)
-        # Threads of the store may be in the middle of a call: nobody waits for them.
+        # Exit without joining threads, which may be blocked in S3 requests.
         log.finish(LAST_WORD_SECONDS)
         os._exit(code)

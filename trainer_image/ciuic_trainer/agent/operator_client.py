@@ -1,6 +1,6 @@
-"""The agent's end of the WebSocket: reports out, directives in, and again when it breaks. Built by `serving`.
+"""The WebSocket client that sends reports to the operator and receives its directives.
 
-Nothing here can stop training: while the operator is away the ranks go on, and uploads with them.
+Training and checkpoint uploads continue while the operator is unreachable.
 """
 
 import asyncio
@@ -35,28 +35,31 @@ RECONNECT_SECONDS = (0.2, 5.0)
 CONNECT_SECONDS = 10.0
 CLOSE_SECONDS = 1.0
 HEARTBEAT_SECONDS = 10.0
-"""Pings: a connection whose other end is gone without a word is noticed within one and a half times this."""
+"""The WebSocket ping interval. A dead connection is detected within 1.5 times this interval."""
 UNANSWERED_SECONDS = 2.0
-"""So much later than usual, at most, comes a report that nothing has changed, while the one before has no answer. An operator with
-more to do than it can would else hear of a dead rank behind all that it has not read yet."""
+"""A periodic report is delayed by up to this long while the previous one is unanswered.
+
+This keeps failure reports from queuing behind heartbeats at an overloaded operator.
+"""
 PAUSE_IN_ANSWERS = 20
-"""A report that nothing has changed waits longer the longer the last answer took: of 10,000 agents each then speaks less often, and
-the operator has time for what has changed."""
+"""The report interval grows by this multiple of the operator's last response time, to reduce load in large clusters."""
 SHORT_SECONDS = 5.0
-"""A connection that lives no longer than this counts as a failed one: the next comes after a longer pause."""
+"""A connection that closes sooner than this counts as a failure and increases the reconnect backoff."""
 REFUSAL_CHARACTERS = 500
 
 
 def pause_seconds(answer_seconds: float) -> float:
-    """From a report to the next, while nothing changes."""
+    """Return the seconds between periodic reports, given the operator's last response time."""
     return REPORT_INTERVAL_SECONDS + min(UNANSWERED_SECONDS, PAUSE_IN_ANSWERS * answer_seconds)
 
 
 class HubRefused(Exception):
-    """The operator did not take the connection; the sentence is its own."""
+    """The operator rejected the connection. The message contains its HTTP status and response text."""
 
 
 class HubClient:
+    """Maintains the connection to the operator, and sends reports periodically and on request."""
+
     def __init__(
         self,
         config: AgentConfig,
@@ -70,19 +73,19 @@ class HubClient:
         self._hear = hear
         self._changed = asyncio.Event()
         self._due = asyncio.Event()
-        """Something has changed, or the last report was answered."""
+        """Set when an immediate report is requested or the operator has answered the last report."""
         self._spoken = asyncio.Condition()
         self._begun = self._sent = 0
         self._sent_at = self._answer_seconds = 0.0
         self._complaint = ""
 
     def changed(self) -> None:
-        """Something is worth telling at once."""
+        """Request that a report is sent to the operator immediately."""
         self._changed.set()
         self._due.set()
 
     async def last_word(self, seconds: float) -> None:
-        """Sends what is so now, if that is possible in this time."""
+        """Send one last report to the operator, waiting at most `timeout_seconds`."""
         goal = self._begun + 1
         self.changed()
         try:
@@ -92,16 +95,16 @@ class HubClient:
             return
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Connect to the operator and reconnect with exponential backoff until the task is canceled."""
         failures = 0
         while True:
             began = asyncio.get_running_loop().time()
             try:
                 await self._converse()
             except HubRefused as refusal:
-                self._complain(f"the operator refuses the connection, trying again: {refusal}")
+                self._complain(f"the operator rejected the connection, retrying: {refusal}")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                self._complain(f"operator not reached, trying again: {type(error).__name__} {error}")
+                self._complain(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
             lasted = asyncio.get_running_loop().time() - began
             failures = failures + 1 if lasted < SHORT_SECONDS else 0
             low, high = RECONNECT_SECONDS
@@ -172,7 +175,7 @@ class HubClient:
                         await event.wait()
 
     async def _listen(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """Until the connection ends."""
+        """Handle the operator's directives until the connection closes."""
         async for message in socket:
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
@@ -182,7 +185,7 @@ class HubClient:
                 self._due.set()
                 self._hear(decode_directive(message.data))
             except msgspec.DecodeError as error:
-                self._complain(f"the operator said something that can not be read: {error}")
+                self._complain(f"cannot decode a message from the operator: {error}")
 
 
 async def _with_sentence(response: aiohttp.ClientResponse) -> None:

@@ -1,4 +1,4 @@
-"""Whether this pod can take part in an attempt: its preflight, and which memory copies are sound. Used by `runtime`."""
+"""The checks that a pod runs before it joins an attempt."""
 
 import asyncio
 import logging
@@ -15,23 +15,25 @@ from .health import preflight
 logger = logging.getLogger(__name__)
 
 CHECK_AGAIN_SECONDS = 10.0
-"""How often the pod is checked again while something is wrong with it."""
+"""Failed preflight checks are repeated at this interval."""
 
 
 class Readiness:
+    """Verifies this pod's snapshots and runs its preflight checks in the background."""
+
     def __init__(self, interface: str | None, threads: Executor, told: Callable[[], None]) -> None:
-        """`told` is called, on the loop, when there is more to report."""
+        """Create an idle checker. `on_change` is called on the event loop after each round of preflight checks."""
         self._interface = interface
         self._threads = threads
         self._told = told
         self._task: asyncio.Task[None] | None = None
         self.verified: tuple[CheckpointId, ...] = ()
-        """Copies in memory that were read and found whole, of every rank here."""
+        """The snapshots that every local rank has, without those that failed checksum verification."""
         self.checked: Preflight | None = None
-        """None while it is not known: the attempt is ready when both are."""
+        """The preflight result, or None until both snapshot verification and the preflight checks have finished."""
 
     def begin(self, tiers: pod_tier.Tiers, wanted: Callable[[], bool]) -> None:
-        """For another attempt: what was found for the one before counts no more."""
+        """Discard the previous results and start the readiness checks for a new attempt."""
         self.verified, self.checked = (), None
         if self._task is not None:
             self._task.cancel()
@@ -45,7 +47,9 @@ class Readiness:
         while wanted():
             checked = await in_thread(self._threads, lambda: preflight.check(self._interface))
             if isinstance(checked, Exception):
-                problem = PreflightProblem(code="CheckFailed", message=f"the pod could not be checked: {checked!r}")
+                problem = PreflightProblem(
+                    code="CheckFailed", message=f"the preflight checks could not run: {checked!r}"
+                )
                 checked = Preflight(problems=(problem,))
             if checked != self.checked:
                 for problem in checked.problems:

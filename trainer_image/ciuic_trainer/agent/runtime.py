@@ -89,7 +89,7 @@ class Runtime:
             if directive.slot == SPARE:
                 logger.info("this pod is a spare and is waiting for a slot")
             else:
-                logger.info("slot %s of %s", directive.slot, self._pod.config.nodes)
+                logger.info("this pod is assigned slot %s of %s", directive.slot, self._pod.config.nodes)
         self._pod.directive = directive
         self._runner.ranks.log.look_for(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
@@ -114,7 +114,7 @@ class Runtime:
         pod = self._pod
         for rank in self._runner.ranks.processes.reap(now):
             level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else logging.WARNING
-            logger.log(level, "rank %s ended with exit code %s", rank.rank, rank.exit_code)
+            logger.log(level, "rank %s exited with code %s", rank.rank, rank.exit_code)
         self._receive_rank_messages()  # a rank's last messages must be in the same report as its exit
         while True:
             before = pod.local

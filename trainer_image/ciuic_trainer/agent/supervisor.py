@@ -1,8 +1,7 @@
-"""The agent's policy: what is wanted, what is so, and what to do about it. Pure; driven by `runtime` and the simulation.
+"""The agent's pure state machine, which compares the operator's directive with the pod's state and returns effects.
 
-`step` is called whenever something changed and twice a second. It speaks levels: the same call with the same facts asks
-for the same effects again, and carrying out an effect twice changes nothing. The ranks of one attempt are started at
-most once in a pod's life, also when the agent itself was restarted in between (`Local.started` survives that).
+It is level-triggered: the same inputs produce the same effects, and every effect is idempotent. A pod starts the ranks of
+an attempt at most once, even across agent restarts, because `SupervisorState.started_attempt` is persisted.
 """
 
 from dataclasses import dataclass, replace
@@ -11,83 +10,85 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 RANKS_GONE_SECONDS = 60.0
-"""After KILL nothing of the ranks may be left for longer than this; otherwise the pod is of no use any more. Hundreds of GiB take
-the kernel tens of seconds to free, and with the pod its checkpoints in memory would go."""
+"""The pod is reported as unusable if rank processes survive SIGKILL for this long.
+
+The timeout is generous, because freeing hundreds of GiB takes tens of seconds and replacing the pod loses its snapshots.
+"""
 ASKED_SECONDS = 2.0
-"""How long an agent that is told to end waits to be asked for the checkpoint that only pods' memory holds."""
+"""A terminating agent waits this long for the operator to request the upload of a memory-only snapshot."""
 DEFAULT_GRACE_SECONDS = 30.0
-"""For a last checkpoint, when the pod ends before any directive was heard."""
+"""The time allowed for a final checkpoint if the pod terminates before it has received a directive."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """What is so in the pod, looked up just before."""
+    """The state of the pod, observed just before a step of the supervisor."""
 
     ranks_alive: int = 0
     leftovers: int = 0
-    """Processes that ranks left behind, alive under whatever parent."""
+    """The number of live processes that ranks have started, including orphans."""
     restored: CheckpointId | None = None
-    """The checkpoint that is whole and verified in this pod's memory tier, for the restore that was asked for."""
+    """The requested checkpoint, once it has been loaded into this pod's memory tier and verified."""
     restore_failed: bool = False
-    """The restore that was asked for can not be had; it is reported and no rank is started."""
+    """Whether the requested restore has failed, in which case no rank is started."""
     uploads_done: bool = True
     unsaved: bool = False
-    """The newest checkpoint in memory is not for S3, unless the operator asks for it."""
+    """Whether the newest snapshot is memory-only, so that it is uploaded only if the operator requests it."""
     importing: bool = False
-    """The process that ranks are forked from still imports what they import."""
+    """Whether the fork server is still importing modules."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Local:
-    """What the agent remembers from one step to the next."""
+    """The state that the agent's supervisor carries from one step to the next."""
 
     attempt: int = 0
     state: AgentState = AgentState.QUIESCED
     started: int = 0
-    """Highest attempt whose ranks were ever started in this pod. Kept in the memory tier."""
+    """The highest attempt whose ranks were started in this pod. It is persisted in the memory tier."""
     since: float = 0.0
-    """When `state` was entered, of the monotonic clock."""
+    """The monotonic time at which the current state was entered."""
     terminated: float | None = None
-    """When the pod was told to end (SIGTERM)."""
+    """The monotonic time at which the agent received SIGTERM, if it has."""
     finishing: float | None = None
-    """When the agent was told that all is done."""
+    """The monotonic time at which the agent began waiting for the last uploads of a finished job."""
     ranks_remain: bool = False
 
 
 @dataclass(frozen=True)
 class Kill:
-    """SIGKILL to all ranks and all they left behind."""
+    """Send SIGKILL to all ranks and their descendants."""
 
 
 @dataclass(frozen=True)
 class Terminate:
-    """SIGTERM to the ranks: they write a last checkpoint and end."""
+    """Send SIGTERM to the ranks, so that they write a final checkpoint and exit."""
 
 
 @dataclass(frozen=True)
 class Adopt:
-    """A new attempt, and nothing of the one before runs here: choose a rendezvous port, look at the run, check the pod."""
+    """Prepare the pod for a new attempt: choose a rendezvous port, scan the run in S3 and run the preflight checks."""
 
     attempt: int
 
 
 @dataclass(frozen=True)
 class Restore:
-    """Bring the checkpoint into the memory tier, verified; discard what is not on the lineage."""
+    """Load the checkpoint into the memory tier, verify it and discard snapshots that are not on the lineage."""
 
     directive: Directive
 
 
 @dataclass(frozen=True)
 class Start:
-    """Note the attempt in the memory tier, then start its ranks."""
+    """Persist the attempt number in the memory tier, then start the attempt's ranks."""
 
     directive: Directive
 
 
 @dataclass(frozen=True)
 class Exit:
-    """End the agent."""
+    """Exit the agent process with the given code."""
 
     code: int = 0
 
@@ -96,13 +97,13 @@ Effect = Kill | Terminate | Adopt | Restore | Start | Exit
 
 
 def boot(started: int, now: float) -> Local:
-    """A new agent process. Ranks that an earlier one had started died with it: that attempt is over in this pod."""
+    """Return the initial state of an agent. An attempt started before a container restart is treated as exited."""
     state = AgentState.EXITED if started else AgentState.QUIESCED
     return Local(attempt=started, state=state, started=started, since=now)
 
 
 def step(local: Local, directive: Directive | None, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
-    """`directive` is the newest that was heard; one of an older attempt than the local one is as good as none."""
+    """Return the supervisor's next state and the effects to execute. A directive for an earlier attempt is ignored."""
     if local.terminated is not None:
         return _ending(local, directive, facts, now)
     if directive is None or directive.attempt < local.attempt:
@@ -115,12 +116,12 @@ def step(local: Local, directive: Directive | None, facts: Facts, now: float) ->
         return _stopping(local, directive, facts, now)
     if directive.run:
         return _running(local, directive, facts, now)
-    # `run: false` after the start is a directive from before it that came late: it never stops healthy ranks.
+    # After the start, `run: false` can only be a delayed directive, which must not stop healthy ranks.
     return _watch(local, facts, now), ()
 
 
 def terminate(local: Local, now: float) -> Local:
-    """SIGTERM: the pod is being deleted or drained."""
+    """Record the time of the first SIGTERM, which means that the pod is being deleted or drained."""
     return local if local.terminated is not None else replace(local, terminated=now)
 
 
@@ -129,14 +130,14 @@ def _enter(local: Local, state: AgentState, now: float) -> Local:
 
 
 def _watch(local: Local, facts: Facts, now: float) -> Local:
-    """Nothing is asked for: only what ends by itself changes the state."""
+    """Move to the exited state if all ranks have exited, without taking any action."""
     if local.state in (AgentState.RUNNING, AgentState.STOPPING) and not facts.ranks_alive:
         return _enter(local, AgentState.EXITED, now)
     return local
 
 
 def _change_attempt(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
-    """KILL at once: under ZeRO-3 what the old ranks still do is of no use. Adopted only when nothing of them is left."""
+    """Kill the old ranks and adopt the new attempt once they are gone. Under ZeRO-3 they cannot do useful work alone."""
     if facts.ranks_alive or facts.leftovers:
         local = _enter(local, AgentState.KILLING, now)
         return replace(local, ranks_remain=now - local.since > RANKS_GONE_SECONDS), (Kill(),)
@@ -145,12 +146,14 @@ def _change_attempt(local: Local, directive: Directive, facts: Facts, now: float
 
 
 def _finishing(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
-    """The newest checkpoint of a job that failed may not be in S3 yet."""
+    """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach S3."""
     if facts.ranks_alive or facts.leftovers:
         return _enter(local, AgentState.KILLING, now), (Kill(),)
-    local = replace(local, finishing=now if local.finishing is None else local.finishing)
-    waited_long = local.finishing is not None and now - local.finishing > directive.grace_seconds
-    return local, ((Exit(),) if facts.uploads_done or waited_long else ())
+    finishing_since = now if local.finishing is None else local.finishing
+    local = replace(local, finishing=finishing_since)
+    if facts.uploads_done or now - finishing_since > directive.grace_seconds:
+        return local, (Exit(),)
+    return local, ()
 
 
 def _stopping(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
@@ -170,21 +173,25 @@ def _running(local: Local, directive: Directive, facts: Facts, now: float) -> tu
     if directive.restore is not None and facts.restored != directive.restore.checkpoint:
         return _enter(local, AgentState.RESTORING, now), (Restore(directive),)
     if not directive.rendezvous:
-        return local, ()  # a new operator has not heard slot 0 yet
+        return local, ()  # a restarted operator has no report from slot 0 yet
     if facts.importing:
         return local, ()
     return replace(_enter(local, AgentState.RUNNING, now), started=local.attempt), (Start(directive),)
 
 
 def _ending(local: Local, directive: Directive | None, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
-    """The pod ends: a last checkpoint if there is time, then its upload. The kubelet's KILL is the limit."""
+    """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
     if facts.ranks_alive:
         local = _enter(local, AgentState.STOPPING, now)
         grace = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
-        return local, ((Kill(),) if now - local.since > grace else (Terminate(),))
+        if now - local.since > grace:
+            return local, (Kill(),)
+        return local, (Terminate(),)
     if facts.leftovers:
         return local, (Kill(),)
     local = _watch(local, facts, now)
-    # Nobody asks before the operator has heard that the ranks have ended.
+    # The operator requests an upload only after it learns that the ranks have exited.
     may_be_asked = facts.unsaved and now - max(local.since, local.terminated or 0.0) < ASKED_SECONDS
-    return local, ((Exit(code=TERMINATED_EXIT_CODE),) if facts.uploads_done and not may_be_asked else ())
+    if facts.uploads_done and not may_be_asked:
+        return local, (Exit(code=TERMINATED_EXIT_CODE),)
+    return local, ()

@@ -1,7 +1,4 @@
-"""The pod's part of the memory tier, over all of its ranks: what it holds, and how a checkpoint comes back into it.
-
-Called from threads of `runtime`; nothing here blocks for the store longer than one call does.
-"""
+"""Listing, verifying and restoring the snapshots (in-memory checkpoints) of all ranks in this pod."""
 
 import errno
 import logging
@@ -22,37 +19,40 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Tiers = Mapping[int, MemoryTier]
-"""By rank."""
+"""The memory tier of each rank, keyed by global rank."""
 
 
 class Copy(NamedTuple):
-    """A shard out of another pod's memory."""
+    """A checkpoint shard that is streamed from another pod's memory."""
 
     content: ShardStream
     due: bool
-    """It was to be uploaded, and may not have been."""
+    """Whether the shard was marked for upload to S3. That upload may not have completed."""
 
 
 Beside = Callable[[int], Copy]
-"""Reads the shard of a rank out of a neighbour's memory."""
+"""A function that reads the given rank's checkpoint shard from a peer's memory."""
 
 
 class NoRoom(Exception):
-    """The volume is too small: no fault of the checkpoint."""
+    """The memory volume is too small for the checkpoint. The checkpoint itself is valid."""
 
 
 class Busy(Exception):
-    """Buffers are being read by an upload: it ends soon."""
+    """An upload is reading the snapshot buffer that a restore needs, so the restore must be retried."""
 
 
 def held(tiers: Tiers) -> tuple[CheckpointId, ...]:
-    """What every rank has, as the headers say."""
+    """Return the snapshots that every local rank has, newest first. Only headers are read."""
     return _common([{found.checkpoint for found in tier.list_snapshots()} for tier in tiers.values()])
 
 
 def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
-    """What every rank has, down to the newest that all have read and compared with its checksum, of all ranks at once. All ranks of
-    the job wait for this: an older copy is compared when it is chosen."""
+    """Return the snapshots that every local rank has, newest first, omitting those found to be corrupt.
+
+    The whole job waits for this, so checksums are verified only back to the newest common snapshot. An older one is
+    verified when it is selected for a restore.
+    """
     newest = next(iter(held(tiers)), None)
 
     def sound(tier: MemoryTier) -> set[CheckpointId]:
@@ -71,7 +71,7 @@ def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
 
 
 def _at_once(look: Callable[[MemoryTier], T], tiers: Tiers) -> list[T]:
-    """At the tiers of all ranks: checksums leave the interpreter to others."""
+    """Apply a function to each rank's memory tier in parallel. Threads help because checksumming releases the GIL."""
     with ThreadPoolExecutor(len(tiers) or 1, "checksums") as each:
         return list(each.map(look, tiers.values()))
 
@@ -81,14 +81,14 @@ def _common(each: list[set[CheckpointId]]) -> tuple[CheckpointId, ...]:
 
 
 def check(tier: MemoryTier, checkpoint: CheckpointId) -> None:
-    """Raises NotHeld or ShardCorrupt."""
+    """Verify the checksum of one rank's snapshot. Raises a MemoryTierError if it is missing or corrupt."""
     pinned, payload = tier.open_verified(checkpoint)
     payload.release()
     pinned.close()
 
 
 def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
-    """None when it is there and sound; why it is not sound, or nothing when it is not there."""
+    """Return None if the snapshot is valid, an empty string if it is missing, or an error message if it is corrupt."""
     try:
         check(tier, checkpoint)
     except SnapshotNotFoundError:
@@ -99,13 +99,15 @@ def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
 
 
 def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
-    """What is not on the lineage. A copy that an upload reads stays for the moment: the upload discards it at its end."""
+    """Discard snapshots that are not on the attempt's lineage. The uploader later discards any that it has pinned."""
     for rank, tier in tiers.items():
         for found in tier.list_snapshots():
             if not is_on_lineage(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(
                 found.checkpoint
             ):
-                logger.info("rank %s: the memory copy %s is of a dead branch and is discarded", rank, found.checkpoint)
+                logger.info(
+                    "rank %s: discarded snapshot %s, which is not on the current lineage", rank, found.checkpoint
+                )
 
 
 def fetch(
@@ -115,21 +117,21 @@ def fetch(
     wanted: Callable[[], bool],
     beside: Beside | None = None,
 ) -> None:
-    """Bring the checkpoint into the memory of every rank, whole: from the memory copy, from the neighbour's, where there is
-    one, or from S3 where neither is sound.
+    """Load a checkpoint into each rank's memory tier. A valid local snapshot is preferred, then a peer's replica, then S3.
 
-    Raises Damaged or a StoreError when it can not be had; NoRoom, Busy or Abandoned.
+    Raises BufferBusyError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the source's error
+    if the checkpoint is corrupt or unavailable. The transfer is aborted with an exception once `is_needed` returns False.
     """
     missing = _at_once(lambda tier: _missing(tier, checkpoint), tiers)
     for (rank, tier), why in zip(tiers.items(), missing, strict=True):
         if why is None:
             continue
         if why:
-            logger.warning("%s: it is fetched anew", why)
-        if not tier.discard(checkpoint):  # else the unsound copy would be found instead of the fetched one
-            raise Busy(f"an upload reads the memory copy of rank {rank}")
+            logger.warning("%s; fetching the shard again", why)
+        if not tier.discard(checkpoint):  # otherwise the corrupt snapshot would hide the fetched one
+            raise Busy(f"the snapshot of rank {rank} is in use by an upload")
         where = _bring(tier, rank, len(tiers), checkpoint, run, wanted, beside)
-        logger.info("rank %s: checkpoint %s came from %s", rank, checkpoint, where)
+        logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, where)
 
 
 def _bring(
@@ -141,15 +143,18 @@ def _bring(
     wanted: Callable[[], bool],
     beside: Beside | None,
 ) -> str:
-    """Says where it came from. A neighbour that does not answer is waited for where S3 does not have the checkpoint."""
+    """Fetch one shard from the peer or from S3, and return the name of the source.
+
+    If the peer is unreachable and S3 has no valid shard, the peer's error is raised so that the restore is retried.
+    """
     why: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
-        "the memory copy is gone and there is no store"
+        "the in-memory snapshot is gone and no checkpoint store is configured"
     )
     if beside is not None:
         try:
             copy = beside(rank)
             _write(tier, rank, ranks, checkpoint, copy.content, persist=copy.due)
-            return "the neighbour's memory"
+            return "the peer's memory"
         except (DamagedCheckpointError, StoreUnreachableError) as error:
             why = error
     if run is None:
@@ -172,7 +177,7 @@ def _write(
             tier.prepare(size_bytes, ranks)
             reservation = tier.reserve(persist=True)
             if reservation is None:
-                raise Busy(f"no buffer of rank {rank} is free")
+                raise Busy(f"all snapshot buffers of rank {rank} are in use")
             tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
         except MemoryTierFull as error:
             raise NoRoom(str(error)) from error

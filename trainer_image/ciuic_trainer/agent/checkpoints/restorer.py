@@ -1,4 +1,4 @@
-"""Brings the checkpoint of an attempt into memory, and knows what became of it. Used by `runtime`."""
+"""Background loading of the checkpoint that an attempt resumes from."""
 
 import asyncio
 import logging
@@ -21,12 +21,14 @@ logger = logging.getLogger(__name__)
 
 FETCH_AGAIN_SECONDS = 1.0
 LONG_SECONDS = 600.0
-"""So long after its beginning a restore that goes on is told: all other pods wait for it."""
+"""A restore that takes longer than this is reported, because all other pods are waiting for it."""
 
 
 class Restoring:
+    """Loads a checkpoint into the memory tier and records the outcome."""
+
     def __init__(self, store: CheckpointRepository | None, threads: Executor, told: Callable[[], None]) -> None:
-        """`told` is called, on the loop, when something has come of it."""
+        """Create an idle restorer. `on_change` is called on the event loop after each try."""
         self._store = store
         self._threads = threads
         self._told = told
@@ -34,28 +36,29 @@ class Restoring:
         self.forget()
 
     def forget(self) -> None:
-        """Another attempt begins. A restore of the one before notices by its `wanted`."""
+        """Clear the restore result for a new attempt. A running restore stops through its `is_needed` callback."""
         self.restored: CheckpointId | None = None
         self.failed: RestoreFailure | None = None
-        """Something is wrong with the checkpoint: the attempt needs another one."""
+        """Set if the checkpoint is unusable, so that the operator must select another one."""
         self.broken: AgentFailure | None = None
-        """Something is wrong with this pod."""
+        """Set if the restore failed because of this pod and not because of the checkpoint."""
         self._waits: tuple[float, str] | None = None
-        """Since when the checkpoint has been waited for, and why."""
+        """The monotonic time of the first transient restore error, and the latest error message."""
         self._began = math.inf
 
     def waiting(self, now: float) -> RestoreWait | None:
+        """Return how long and why the restore has been delayed, or None if it is not delayed."""
         if self._waits is not None:
             return RestoreWait(seconds=now - self._waits[0], message=self._waits[1])
         over = (self.restored, self.failed, self.broken) != (None, None, None)
         if not over and now - self._began > LONG_SECONDS:
-            why = f"after {LONG_SECONDS / 60:.0f} minutes the checkpoint is still on its way into memory"
+            why = f"the checkpoint is still being loaded into memory after {LONG_SECONDS / 60:.0f} minutes"
             return RestoreWait(seconds=now - self._began, message=why)
         return None
 
     def fail(self, failure: RestoreFailure) -> None:
-        """Found by the agent, or by a rank that had it already."""
-        logger.error("checkpoint %s can not be restored: %s", failure.checkpoint, failure.message)
+        """Record that the agent or a rank has found the checkpoint to be unusable."""
+        logger.error("checkpoint %s cannot be restored: %s", failure.checkpoint, failure.message)
         self.failed = failure
 
     def start(
@@ -65,7 +68,7 @@ class Restoring:
         wanted: Callable[[], bool],
         beside: pod_tier.Beside | None,
     ) -> None:
-        """Once more if the last time ended without a result; never two at a time."""
+        """Start or retry loading the checkpoint in the background, unless a restore is already running."""
         if self._task is None or self._task.done():
             self._began = min(self._began, time.monotonic())
             self._task = asyncio.create_task(self._restore(checkpoint, tiers, wanted, beside))
@@ -84,11 +87,12 @@ class Restoring:
         if outcome is None:
             self.restored, self._waits = checkpoint, None
         elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.Busy)):
-            # Nothing is wrong with the checkpoint: that it can not be had now must not cost it.
-            message = f"checkpoint {checkpoint} is waited for; the last try ended with: {outcome}"
+            # A transient error must not disqualify a valid checkpoint.
+            message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
             if self._waits is None or self._waits[1] != message:
                 logger.warning(message)
-            self._waits = self._waits[0] if self._waits is not None else time.monotonic(), message
+            since = self._waits[0] if self._waits is not None else time.monotonic()
+            self._waits = since, message
             await asyncio.sleep(FETCH_AGAIN_SECONDS)
         elif isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
             self.fail(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
@@ -97,6 +101,6 @@ class Restoring:
             self.broken = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
         else:
             logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
-            message = f"checkpoint {checkpoint} could not be brought into memory: {outcome!r}"
+            message = f"checkpoint {checkpoint} could not be loaded into memory: {outcome!r}"
             self.broken = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
         self._told()

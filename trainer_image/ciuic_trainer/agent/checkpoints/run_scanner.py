@@ -1,6 +1,4 @@
-"""Slot 0's view of the run in S3: does the store do what is needed, whose is the run, what does it hold. Used by
-`runtime` from a thread, and by `uploads` before it commits.
-"""
+"""Scans of the run in S3, by which slot 0 checks the store, claims ownership and lists the restorable checkpoints."""
 
 import logging
 import threading
@@ -27,23 +25,23 @@ from ciuic_trainer.system.redaction import redact
 
 logger = logging.getLogger(__name__)
 
-LOOKED_AT = 8
-"""Sound manifests on the lineage that are told; and as many of other attempts."""
+MAX_VALID_MANIFESTS = 16
+"""A scan reports at most this many valid checkpoints, starting with those on the current lineage."""
 CHECKED_AT_MOST = 32
-"""Manifests that are read in search of them."""
+"""A scan reads at most this many checkpoint manifests."""
 ATTEMPTS_TOLD = 32
 REFUSED_TOLD, REFUSED_CHARACTERS = 8, 200
 ANSWER_SECONDS = CONNECT_SECONDS
-"""For the first small answer of a look. A store that takes connections and says nothing is told as soon as one that takes none."""
+"""The store is reported as unreachable if it does not answer the first request of a scan within this time."""
 
 
 class NotOurs(Exception):
-    """The run is another job's, or a later attempt's: nothing more is committed."""
+    """Another job or a later attempt owns the run in S3, so this attempt must not commit checkpoints."""
 
 
 @dataclass(frozen=True)
 class _Checked:
-    """What was found of a manifest."""
+    """The result of validating a checkpoint manifest: its compatibility key, or an error message."""
 
     contract: str = ""
     refused: str = ""
@@ -51,7 +49,7 @@ class _Checked:
 
 @dataclass(frozen=True)
 class _Unanswered:
-    """A look for which the store has answered nothing yet."""
+    """A scan that has not yet received any response from S3."""
 
     attempt: int
     commits: int
@@ -59,8 +57,10 @@ class _Unanswered:
 
 
 class RunWatch:
+    """Tracks the owner and the checkpoints of the run in S3. Scans and claims block, so run them in a worker thread."""
+
     def __init__(self, config: AgentConfig, boot: str, store: CheckpointRepository | None, problem: str = "") -> None:
-        """`store` is None where it can not even be opened: `problem` says why."""
+        """Create the scanner. If the S3 client could not be created, `store` is None and `store_error` explains why."""
         self._config = config
         self._boot = boot
         self._store = store
@@ -71,22 +71,22 @@ class RunWatch:
         self._claiming = threading.Lock()
         self._problem = problem
         self.directive: Directive | None = None
-        """The newest that was heard of the attempt that was adopted; set by the loop."""
+        """The latest directive for the current attempt. It is set on the event loop."""
         self._seen: RunState | None = None
         self._seen_commits = self._commits = 0
-        """How many commits had been made when `_seen` was begun, and how many there are."""
+        """The number of checkpoint commits at the start of the last scan and now. If they differ, the scan is stale."""
         self._unanswered: _Unanswered | None = None
 
     @property
     def seen(self) -> RunState | None:
-        """As of the newest look. One that began before a commit tells nobody what a restore can use.
+        """The result of the latest S3 scan, with `scanned_attempt` set to 0 if a later commit has made it stale.
 
-        An attempt may have all that it needs in memory: it is told that the store is silent while the look goes on.
+        An unresponsive store is reported while the scan is still running, so that the attempt can resume from memory.
         """
         seen, commits, asked = self._seen, self._seen_commits, self._unanswered
         looked_for = seen.scanned_attempt if seen is not None else None
         if asked is not None and asked.attempt != looked_for and time.monotonic() - asked.since >= ANSWER_SECONDS:
-            message = f"it has sent nothing for {ANSWER_SECONDS} s"
+            message = f"no response for {ANSWER_SECONDS} s"
             seen = RunState(store=StoreState.UNREACHABLE, message=message, scanned_attempt=asked.attempt)
             commits = asked.commits
         if seen is None or commits == self._commits:
@@ -94,13 +94,14 @@ class RunWatch:
         return msgspec.structs.replace(seen, scanned_attempt=0)
 
     def outdate(self) -> None:
-        """This agent has committed a checkpoint. Called before anybody else can know."""
+        """Mark the last S3 scan as stale. Call this after committing a checkpoint and before reporting the commit."""
         self._commits += 1
 
-    # --- whose run it is ------------------------------------------------------------------------------------------
-
     def claim(self) -> bool:
-        """OWNER.json names this attempt. False while nobody asked for that. Raises NotOurs."""
+        """Record this attempt as the run's owner in OWNER.json. Returns False until the operator requests the claim.
+
+        Raises RunNotOwnedError if another job or a later attempt owns the run.
+        """
         directive, store = self.directive, self._store
         if directive is None or store is None or not directive.claim:
             return False
@@ -115,7 +116,7 @@ class RunWatch:
             return True
 
     def owns(self, attempt: int) -> bool:
-        """Whether OWNER.json still names this attempt: its successor claims the run before it looks what is there."""
+        """Return whether OWNER.json still names this attempt. A successor claims the run before listing checkpoints."""
         return self._store is not None and self._store.read_owner()[0] == self._owner(attempt)
 
     def _owner(self, attempt: int) -> Owner:
@@ -124,10 +125,8 @@ class RunWatch:
             uid=config.job_uid, cluster=config.cluster, namespace=config.namespace, name=config.job, attempt=attempt
         )
 
-    # --- what it holds --------------------------------------------------------------------------------------------
-
     def look(self, attempt: int) -> None:
-        """Sets `seen`. The claim comes first, so that what is told of the owner is what was written."""
+        """Scan the run in S3 and update `run_state`. The run is claimed first, so that the reported owner is current."""
         commits = self._commits
         self._unanswered = _Unanswered(attempt, commits, since=time.monotonic())
         try:
@@ -141,9 +140,9 @@ class RunWatch:
             seen = RunState(store=StoreState.REFUSED, message=f"internal error: {error!r}", scanned_attempt=attempt)
         if self._seen is None or (seen.store, seen.message) != (self._seen.store, self._seen.message):
             if seen.message:
-                logger.warning("the store is %s: %s", seen.store, seen.message)
+                logger.warning("checkpoint store status is %s: %s", seen.store, seen.message)
             else:
-                logger.info("the store is %s", seen.store)
+                logger.info("checkpoint store status is %s", seen.store)
         self._seen, self._seen_commits = seen, commits
         self._unanswered = None
 
@@ -151,10 +150,10 @@ class RunWatch:
         store = self._store
         if store is None:
             raise StoreRejectedError(self._problem)
-        store.read_owner()  # the smallest question: one that is slow with a long listing answers it
+        store.read_owner()  # a cheap request, which distinguishes an unresponsive store from a slow listing
         self._unanswered = None
         if not self._probed:
-            # Under a new name each time: one whose answer was lost must not look like somebody else's.
+            # A unique name keeps an earlier probe whose response was lost from looking like a conflicting write.
             store.probe(f"{self._boot}-{uuid.uuid4().hex[:6]}")
             self._probed = True
         try:
@@ -179,8 +178,8 @@ class RunWatch:
     def _manifests(
         self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int
     ) -> tuple[list[CheckpointId], list[str], str]:
-        """Sound ones in order of use, what is wrong with others, and the contract of the first."""
-        if self._checked_for != attempt:  # what was sound for the attempt before may have been lost with it
+        """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility key."""
+        if self._checked_for != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
             self._checked, self._checked_for = {}, attempt
         directive = self.directive
         attempts = merge_attempts(recorded, directive.lineage if directive is not None else ())
@@ -191,7 +190,7 @@ class RunWatch:
         refused: list[str] = []
         contract = ""
         for checkpoint in sort_for_restore(found, tip, attempts)[:CHECKED_AT_MOST]:
-            if len(sound) >= 2 * LOOKED_AT:
+            if len(sound) >= MAX_VALID_MANIFESTS:
                 break
             seen = self._check(store, checkpoint)
             if seen is None:
@@ -204,7 +203,7 @@ class RunWatch:
         return sound, refused, contract
 
     def _check(self, store: CheckpointRepository, checkpoint: CheckpointId) -> _Checked | None:
-        """None: it was deleted in between."""
+        """Check a checkpoint's manifest and that its shards exist. Returns None if it was deleted after the listing."""
         known = self._checked.get(checkpoint)
         if known is not None and not known.refused:
             return known
@@ -225,7 +224,7 @@ def _highest(attempts: Iterable[Attempt]) -> int:
 
 
 def _bounded(sentences: list[str]) -> list[str]:
-    """A report has room for some."""
+    """Redact error messages and limit their number and length, so that they fit into a report."""
     told = [redact(sentence)[:REFUSED_CHARACTERS] for sentence in sentences[:REFUSED_TOLD]]
     more = len(sentences) - len(told)
     return [*told, f"and {more} more"] if more else told

@@ -1,4 +1,4 @@
-"""What the newest directive means for uploads, and what waits in this pod's memory under it. Used by `uploads`."""
+"""The part of the operator's latest directive that controls checkpoint uploads."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,31 +10,33 @@ from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 
 @dataclass(frozen=True, kw_only=True)
 class Orders:
-    """What the newest directive means for uploads."""
+    """The attempt, lineage and retention policy under which this pod uploads checkpoints."""
 
     attempt: int = 0
-    """Its lineage counts."""
+    """Only checkpoints on the lineage of this attempt are uploaded."""
     slot: int = 0
     lineage: tuple[Attempt, ...] = ()
     tiers: Mapping[int, MemoryTier] = field(default_factory=dict)
-    """By rank, of this pod."""
+    """The memory tier of each local rank, keyed by global rank."""
     keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -1e9
-    """When a directive last confirmed the attempt, of the monotonic clock."""
+    """The monotonic time at which the operator last confirmed that this attempt is current."""
 
     def count(self, checkpoint: CheckpointId) -> bool:
+        """Return whether the checkpoint is on the lineage of this attempt."""
         return is_on_lineage(checkpoint, self.attempt, self.lineage)
 
     @property
     def restored(self) -> CheckpointId | None:
+        """The checkpoint that this attempt resumed from, if any."""
         return next((link.restored for link in self.lineage if link.attempt == self.attempt), None)
 
     def pending(self) -> list[tuple[int, SnapshotHeader]]:
-        """By rank of this pod, what waits for its upload, whether it counts or not."""
+        """Return (rank, snapshot) for each local shard that is waiting for upload, including those off the lineage."""
         return [(rank, held) for rank, tier in self.tiers.items() for held in tier.list_snapshots() if held.pending]
 
     def uploaded(self) -> list[SnapshotHeader]:
-        """Of this pod's ranks, what counts and is in S3."""
+        """Return the local shards that are on the lineage and whose upload has finished."""
         found = [
             held
             for tier in self.tiers.values()

@@ -1,7 +1,7 @@
-"""Brings checkpoints from the memory tier to S3, commits them (slot 0) and deletes old ones. One thread; used by `runtime`.
+"""Upload of snapshots from the memory tier to S3. Slot 0 also commits checkpoints and deletes expired ones.
 
-It needs no operator: an agent that is cut off goes on uploading and committing. Deleting needs one, and a run that is
-still this attempt's: a cut-off attempt must not delete what its successor needs.
+Uploads and commits continue while the operator is unreachable. Deletion requires a recent directive and ownership of
+the run, because a disconnected attempt must not delete checkpoints that its successor needs.
 """
 
 import logging
@@ -42,26 +42,28 @@ BACKOFF_SECONDS = (0.5, 15.0)
 IDLE_SECONDS = 1.0
 WAIT_FOR_SHARDS_SECONDS = (0.3, 2.0)
 GIVE_UP_SECONDS = 600.0
-"""A checkpoint of which no other shard comes for so long, while the store answers, will not be whole any more."""
+"""An incomplete checkpoint is abandoned if S3 is reachable but no further shard arrives for this long."""
 SLOWER = 10
-"""Another pod's way to the store may be so many times as slow as this one's: its shards are waited for accordingly."""
+"""The timeout for other pods' shards is at least this multiple of the slowest local shard upload."""
 ORPHANS_AFTER = timedelta(hours=24)
-"""What no attempt can use any more is deleted when it was written before that: whoever wrote it has ended since."""
+"""Objects in S3 that no attempt can use are deleted at this age, when their writer has certainly exited."""
 SWEEP_EVERY_SECONDS = 3600.0
 MESSAGE_CHARACTERS = 500
 
 
 @dataclass(frozen=True)
 class _Waiting:
-    """For other slots' shards of a checkpoint, of which slot 0 has uploaded its own."""
+    """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards."""
 
     since: float
-    """When the last of them came, or could not have come."""
+    """The monotonic time at which the last shard arrived or the last S3 outage ended."""
     missing: int | None = None
-    """How many there were then."""
+    """The number of shards still missing, or None before the first check."""
 
 
 class Uploads:
+    """Uploads, commits and deletes checkpoints in one background thread."""
+
     def __init__(
         self,
         *,
@@ -73,9 +75,11 @@ class Uploads:
         deletion_seconds: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`claim` makes sure that OWNER.json names this attempt, before slot 0 commits; `owns` tells whether it still does.
+        """Create the uploader without starting its thread.
 
-        `committing` is called when a manifest was written, before the state tells it.
+        `claim` takes ownership of the run before each commit, and `owns` checks ownership before each deletion.
+        `on_commit` is called after a manifest is written and before `get_state` reports it. A directive permits
+        deletions for `deletion_seconds`.
         """
         self._run = run
         self._world_size = world_size
@@ -85,31 +89,31 @@ class Uploads:
         self._deletion_seconds = deletion_seconds
         self._clock = clock
         self._lock = threading.Lock()
-        """Guards what follows; never held during a call to the store."""
+        """Guards the fields below. It is never held during an S3 request."""
         self._orders = Orders()
         self._uncommitted: dict[CheckpointId, _Waiting] = {}
-        """In slot 0: what has no manifest yet, as far as is known."""
+        """On slot 0, the uploaded checkpoints that are not known to have a manifest."""
         self._given_up: set[CheckpointId] = set()
         self._shard_seconds = 0.0
-        """What the slowest upload of a shard took here."""
+        """The duration of this pod's slowest shard upload."""
         self._committed: CheckpointId | None = None
         self._failing_since: float | None = None
         self._taken_before = 0
-        """Parts that the store had taken when uploads failed last."""
+        """The number of upload parts that S3 had accepted at the time of the last failure."""
         self._waiting_since: float | None = None
-        """Since when, as `state` saw it, nothing has come to S3 while something waits for it."""
+        """The monotonic time since which uploads have been pending without any of them completing."""
         self._message = ""
         self._went_back = 0
-        """The attempt of which is recorded, where need be, that it gave checkpoints up."""
+        """The last attempt whose rollback has been recorded in S3 or needed no record."""
         self._swept_at = float("-inf")
         self._deleting: Iterator[CheckpointId] = iter(())
-        """Each step deletes one that is not kept any more."""
+        """Advancing this iterator deletes one expired checkpoint."""
         self._woken = threading.Event()
 
     def start(self) -> None:
         threading.Thread(target=self._work, name="uploads", daemon=True).start()
 
-    # --- called by the loop ---------------------------------------------------------------------------------------
+    # --- Methods for the event loop ---
 
     @property
     def attempt(self) -> int:
@@ -119,11 +123,11 @@ class Uploads:
         self._woken.set()
 
     def order(self, orders: Orders) -> None:
-        """An attempt was released: what is not on its lineage will not be uploaded or committed any more. Nor is what is
-        older than the checkpoint that all ranks went on from, where that waits for its upload too: it would be uploaded
-        after it, and keep a buffer from the copies to come until then.
+        """Switch the uploader to a new attempt and cancel the uploads that it does not need.
 
-        Whether the newest that is uploaded got its manifest, an agent that was restarted does not know: it looks again.
+        Checkpoints off the lineage are canceled. If the restored checkpoint is itself waiting for upload, older ones are
+        canceled too, because they would only occupy buffers. Slot 0 commits its newest uploaded checkpoint again, since
+        a restarted agent does not know whether the manifest was written.
         """
         newest = max((held.checkpoint for held in orders.uploaded()), default=None) if orders.slot == 0 else None
         with self._lock:
@@ -141,24 +145,29 @@ class Uploads:
         self.wake()
 
     def confirm(self, attempt: int, keep: RetentionPolicy, at: float) -> None:
-        """A directive for this attempt was heard."""
+        """Update the retention policy and renew the permission to delete checkpoints, if `attempt` is current."""
         with self._lock:
             if attempt == self._orders.attempt:
                 self._orders = replace(self._orders, keep=keep, confirmed_at=at)
 
     def save(self, checkpoint: CheckpointId) -> None:
-        """Its copies were made for restarts alone, and pods that hold them are about to go."""
+        """Mark a memory-only snapshot for upload, because a pod that holds part of it is terminating."""
         orders = self._orders
-        for tier in orders.tiers.values() if orders.count(checkpoint) else ():
+        if not orders.count(checkpoint):
+            return
+        for tier in orders.tiers.values():
             with suppress(SnapshotNotFoundError):
                 pinned, held = tier.pin(checkpoint)
                 with pinned:
                     if not held.persist:
                         pinned.request_upload()
-                        logger.info("checkpoint %s is uploaded, as a pod that holds a part of it has to go", checkpoint)
+                        logger.info(
+                            "uploading checkpoint %s because a pod that holds part of it is terminating", checkpoint
+                        )
                         self.wake()
 
     def state(self) -> UploadState:
+        """Return the last committed checkpoint, the upload backlog and any current upload error."""
         with self._lock:
             waiting = set(self._uncommitted) | {held.checkpoint for _, held in self._orders.pending()}
             since, now = self._failing_since, self._clock()
@@ -176,17 +185,17 @@ class Uploads:
             )
 
     def done(self) -> bool:
-        """Nothing waits for its upload or, in slot 0, for its manifest."""
+        """Return whether no checkpoint is waiting to be uploaded or committed by this pod."""
         with self._lock:
             return not self._uncommitted and not self._orders.pending()
 
     def unsaved(self) -> bool:
-        """The newest copy was made for restarts alone."""
+        """Return whether any rank's newest snapshot is not marked for upload to S3."""
         return any(
             copies and not copies[0].persist for copies in (t.list_snapshots() for t in self._orders.tiers.values())
         )
 
-    # --- the thread -----------------------------------------------------------------------------------------------
+    # --- Methods for the upload thread ---
 
     def _work(self) -> None:
         failures = idle = 0
@@ -228,34 +237,36 @@ class Uploads:
             self._message = message
             self._taken_before = self._run.parts_uploaded
         if first:
-            logger.warning("uploads fail and are tried again: %s", message)
+            logger.warning("checkpoint upload failed and will be retried: %s", message)
 
     def _recovered(self) -> None:
         with self._lock:
             since, self._failing_since, self._message = self._failing_since, None, ""
-            if since is not None:  # what could not come meanwhile has its time from now on
+            if since is not None:  # other pods could not upload during the outage either, so restart their timeout
                 now = self._clock()
                 self._uncommitted = {c: replace(w, since=now) for c, w in self._uncommitted.items()}
         if since is not None:
-            logger.info("uploads work again after %.0f s", self._clock() - since)
+            logger.info("checkpoint uploads recovered after %.0f s", self._clock() - since)
 
     def _record_going_back(self) -> None:
-        """An attempt is recorded with its first commit. One that went back behind what is in S3 is recorded before: a job that
-        is applied anew meanwhile would go on from the very checkpoints that were given up. Where there are none, a record would
-        say that some were lost."""
+        """Record a rollback in S3 immediately, instead of with the attempt's first checkpoint.
+
+        Otherwise a job that is recreated in the meantime would resume from the checkpoints that were rolled back. Nothing
+        is written if S3 has no checkpoints, because an attempt record would then suggest that they were lost.
+        """
         orders = self._orders
         gone_back = any(link.skips for link in orders.lineage if link.attempt == orders.attempt)
         if not gone_back or orders.slot != 0 or orders.attempt == self._went_back:
             return
-        with suppress(WriteConflictError, NotOurs):  # the next commit says so
+        with suppress(WriteConflictError, NotOurs):  # the next commit logs these errors
             if self._run.list_checkpoints():
                 if not self._claim():
-                    return  # nobody has asked for it yet
+                    return  # the operator has not requested the claim yet
                 self._run.record_lineage(orders.attempt, orders.lineage)
         self._went_back = orders.attempt
 
     def _upload_next(self) -> bool:
-        """The newest first: when uploads fall behind, the older ones are of less use."""
+        """Upload one shard of the newest pending checkpoint. Returns False if no upload is pending."""
         orders = self._orders
         waiting = [(rank, held) for rank, held in orders.pending() if orders.count(held.checkpoint)]
         if not waiting:
@@ -265,9 +276,9 @@ class Uploads:
         try:
             pinned, payload = tier.open_verified(held.checkpoint)
         except SnapshotNotFoundError:
-            return True  # written over in between
+            return True  # the snapshot was overwritten after it was listed
         except ShardCorrupt as error:
-            logger.warning("not uploaded: %s", error)
+            logger.warning("skipping the upload of a corrupt snapshot: %s", error)
             _settle(tier, held.checkpoint)
             self._give_up(held.checkpoint)
             return True
@@ -275,7 +286,7 @@ class Uploads:
             self._upload(rank, held, pinned, payload)
         finally:
             if not self._orders.count(held.checkpoint):
-                tier.discard(held.checkpoint)  # the pin kept it when its branch was cleared away
+                tier.discard(held.checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
         return True
 
     def _upload(self, rank: int, held: SnapshotHeader, pinned: PinnedBuffer, payload: memoryview) -> None:
@@ -292,10 +303,12 @@ class Uploads:
             try:
                 self._run.put_shard(record, MemoryReader(payload, lambda: self._orders.count(held.checkpoint)))
             except TransferCanceledError:
-                logger.info("the upload of checkpoint %s is given up: its branch is dead", held.checkpoint)
+                logger.info(
+                    "canceled the upload of checkpoint %s, which is not on the current lineage", held.checkpoint
+                )
             else:
                 self._shard_seconds = max(self._shard_seconds, self._clock() - began)
-                # Before it counts as done: a commit that is due must not be forgotten between the two.
+                # Queue the commit before marking the upload as finished, so that `is_done` is never true in between.
                 self._uploaded(held.checkpoint)
             pinned.finish_upload()
 
@@ -307,7 +320,10 @@ class Uploads:
                 self._uncommitted[checkpoint] = _Waiting(self._clock())
 
     def _commit_next(self) -> bool:
-        """The oldest that is whole: a newer one takes its place, and it may be the best."""
+        """Commit the oldest checkpoint whose shards are all in S3, and return whether there was one.
+
+        Committing a newer one first would supersede it, although it may have the best evaluation loss.
+        """
         orders = self._orders
         with self._lock:
             waiting = sorted(self._uncommitted)
@@ -318,7 +334,7 @@ class Uploads:
                     return False
                 missing = self._run.commit(checkpoint, orders.lineage)
             except (WriteConflictError, NotOurs) as error:
-                logger.warning("checkpoint %s is not committed: %s", checkpoint, error)
+                logger.warning("checkpoint %s cannot be committed: %s", checkpoint, error)
                 self._give_up(checkpoint)
                 continue
             except DamagedCheckpointError as error:
@@ -327,11 +343,13 @@ class Uploads:
             if not missing:
                 self._commit_done(checkpoint)
                 self._deleting = self._delete_old(orders)
-                self._delete_next()  # one for one: a store with a quota takes nothing more before
+                self._delete_next()  # free space now, or a bucket with a quota may reject the next upload
                 return True
             if self._waits_in_vain(checkpoint, len(missing)):
                 logger.warning(
-                    "checkpoint %s is not committed: the shards of ranks %s never came", checkpoint, missing[:8]
+                    "checkpoint %s cannot be committed: timed out waiting for the shards of ranks %s",
+                    checkpoint,
+                    missing[:8],
                 )
                 self._give_up(checkpoint)
         if damaged is not None:
@@ -351,26 +369,26 @@ class Uploads:
 
     def _commit_done(self, checkpoint: CheckpointId) -> None:
         self._committing()
-        self._went_back = 0  # there may be something to go back behind now
+        self._went_back = 0  # S3 now has a checkpoint, so a rollback may need a record after all
         with self._lock:
             self._waiting_since = None
             if self._orders.count(checkpoint):
                 self._committed = max(checkpoint, self._committed or checkpoint)
             # Older ones that still wait for a shard are superseded.
             self._uncommitted = {c: waiting for c, waiting in self._uncommitted.items() if c.step > checkpoint.step}
-        logger.info("checkpoint %s is in S3", checkpoint)
+        logger.info("checkpoint %s committed to S3", checkpoint)
 
     def _give_up(self, checkpoint: CheckpointId) -> None:
-        """It will not be whole: the next one will."""
+        """Stop trying to commit a checkpoint that cannot be completed."""
         with self._lock:
             self._given_up.add(checkpoint)
             self._uncommitted.pop(checkpoint, None)
 
     def _delete_next(self) -> bool:
-        """But for the first, after all that waits: thousands of shards take minutes."""
+        """Delete one expired checkpoint, if any. Deleting thousands of shards takes minutes, so uploads have priority."""
         deleted = next(self._deleting, None)
         if deleted is not None:
-            logger.info("deleted from S3: %s", deleted)
+            logger.info("deleted checkpoint %s from S3", deleted)
         return deleted is not None
 
     def _delete_old(self, orders: Orders) -> Iterator[CheckpointId]:

@@ -1,7 +1,7 @@
-"""Token shards on the node's disk, shared by all pods that mount the folder. Used by `preload`, from its one thread.
+"""A cache of token shards on the node's disk, shared by all pods that mount the directory.
 
-What is in use is locked (flock), and so is what is being written: the kernel lets go of the locks of a process that was
-killed. A shard gets its name when it is whole and on the disk; a `.part` without a lock is rubbish of somebody's death.
+Files being read or written are locked with flock, which the kernel releases when a process dies. A download is renamed
+only after it is complete and synced, so an unlocked `.part` file is the remainder of a crash.
 """
 
 import errno
@@ -18,17 +18,19 @@ from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc.data_requests import DataFile
 
 KEPT_FREE = 0.1
-"""Part of the disk that stays free: below it the kubelet begins to evict pods."""
+"""The cache leaves this fraction of the disk free, because the kubelet evicts pods below it."""
 PIECE_BYTES = 8 * 1024**2
 
 
 class NoRoom(Exception):
-    """All that is there is in use."""
+    """A token shard does not fit into the cache, and no cached file can be evicted."""
 
 
 class ShardCache:
+    """A disk cache of token shards with least-recently-used eviction. It is not thread-safe."""
+
     def __init__(self, folder: Path, limit_bytes: int = 0, kept_free: float = KEPT_FREE) -> None:
-        """`limit_bytes` 0: as much as the disk has."""
+        """Create the cache. If `limit_bytes` is 0, only the free disk space limits its size."""
         self._folder = folder
         self._limit_bytes = limit_bytes
         self._kept_free = kept_free
@@ -38,7 +40,7 @@ class ShardCache:
         return self._folder / hashlib.sha256(f"{file.url} {file.size_bytes} {file.crc32}".encode()).hexdigest()[:32]
 
     def take(self, file: DataFile) -> bool:
-        """Whether it is here and sound; if so, it stays until it is not among what is kept."""
+        """Return whether a valid copy of the file is cached, and if so lock it against eviction."""
         place = self.place(file)
         if place in self._held:
             return True
@@ -54,24 +56,27 @@ class ShardCache:
             place.unlink(missing_ok=True)
             opened.close()
             return False
-        with suppress(PermissionError):  # another user's: it looks as if nobody had taken it lately
+        with suppress(PermissionError):  # another user's file keeps its timestamp and is evicted earlier
             os.utime(place)
         self._held[place] = opened
         return True
 
     def keep(self, files: Collection[DataFile]) -> None:
-        """Everything else may be deleted by whoever needs the room."""
+        """Unlock all cached files except the given ones, so that any pod may evict them."""
         kept = {self.place(file) for file in files}
         for place in self._held.keys() - kept:
             self._held.pop(place).close()
 
     def put(self, file: DataFile, pieces: Iterable[bytes]) -> bool:
-        """False: another pod is bringing it at this moment. Raises Damaged, NoRoom."""
+        """Write a file to the cache. Returns False if another pod is already downloading it.
+
+        Raises an error if the size or checksum is wrong, and CacheFullError if there is no space.
+        """
         try:
             return self._write(file, pieces)
-        except OSError as error:  # of closing the file too, which writes what is still buffered
+        except OSError as error:  # closing the file can fail too, because it flushes buffered data
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise NoRoom(f"the disk of the cache is full: {error}") from error
+                raise NoRoom(f"the disk of the data cache is full: {error}") from error
             raise
 
     def _write(self, file: DataFile, pieces: Iterable[bytes]) -> bool:
@@ -90,7 +95,7 @@ class ShardCache:
                     size_bytes += opened.write(piece)
                 if (size_bytes, crc32) != (file.size_bytes, file.crc32):
                     raise DamagedCheckpointError(
-                        f"{file.url} is not what its manifest describes: make the data anew, or copy it again"
+                        f"{file.url} does not match the size or checksum in its manifest; prepare or upload the data again"
                     )
                 opened.flush()
                 os.fsync(opened.fileno())
@@ -101,7 +106,7 @@ class ShardCache:
         return True
 
     def _make_room(self, size_bytes: int) -> None:
-        """Deletes what was taken longest ago and nobody uses."""
+        """Evict unlocked files, least recently used first, until `size_bytes` fit into the cache."""
         found = []
         for path in self._folder.iterdir():
             with suppress(FileNotFoundError):
@@ -113,8 +118,8 @@ class ShardCache:
             victim = next(oldest_first, None)
             if victim is None:
                 raise NoRoom(
-                    f"the cache has no room for {size_bytes} more bytes of token data: {used} are in use; raise cache.size"
-                    " or free the disk"
+                    f"the cache has no space for {size_bytes} more bytes of token data ({used} bytes are in use);"
+                    " raise cache.size or free disk space"
                 )
             _, path, size = victim
             if _delete_unused(path):
@@ -146,7 +151,7 @@ def _locked(opened: BinaryIO) -> bool:
 
 
 def _still_there(opened: BinaryIO, path: Path) -> bool:
-    """Whether the name still is that of the opened file: it may have been renamed or deleted before the lock was had."""
+    """Return whether the path still refers to the open file, which may have been renamed or deleted before it was locked."""
     try:
         return os.path.samestat(os.fstat(opened.fileno()), path.stat())
     except FileNotFoundError:

@@ -1,6 +1,6 @@
-"""Brings token data and weights from S3 before the ranks need them. One thread; used by `runtime`.
+"""Download of token data and model weights from S3 before the ranks need them.
 
-What is wanted stands in a folder of the attempt (shared/data_files.py). The ranks say it in the order in which they will read.
+Ranks list the files that they need, in reading order, in the attempt's data directory (see `ipc.data_requests`).
 """
 
 import logging
@@ -31,27 +31,30 @@ logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.2
 AGAIN_SECONDS = 2.0
-"""After something could not be brought."""
+"""The delay before a failed download is retried."""
 RENEWAL_SECONDS = 300.0
-"""New keys are waited for so long: pods have them two minutes after the Secret."""
+"""Rejected S3 credentials are retried for this long, because an updated Secret takes up to two minutes to reach a pod."""
 
 
 class Preload:
+    """Downloads the files that ranks request, in one background thread."""
+
     def __init__(self, config: StoreConfig, cache: ShardCache | None) -> None:
-        """`config`: endpoint, region and credentials are those of the checkpoints."""
+        """Create a prefetcher that uses the endpoint, region and credentials of the checkpoint store."""
         self._config = config
         self._cache = cache
         self._folder: Path | None = None
-        self._told: tuple[Path | None, dict[str, DownloadProblem]] = (None, {})
-        """Problems, and in which folder they stand."""
+        self._problems: dict[str, DownloadProblem] = {}
+        """The download errors last published to the ranks, keyed by file name."""
+        self._problems_dir: Path | None = None
         self._stores: dict[str, Store] = {}
         self._denied_since: float | None = None
 
     def follow(self, folder: Path) -> None:
-        """Of the attempt that starts."""
+        """Serve the download requests in the data directory of a new attempt. The first call starts the thread."""
         first, self._folder = self._folder is None, folder
         if first:
-            threading.Thread(target=self._work, name="preload", daemon=True).start()
+            threading.Thread(target=self._work, name="prefetch", daemon=True).start()
 
     def _work(self) -> None:
         while True:
@@ -61,17 +64,17 @@ class Preload:
                 logger.exception("data prefetch failed with an unexpected error")
                 moved = False
             if not moved:
-                time.sleep(AGAIN_SECONDS if self._told[1] else LOOK_SECONDS)
+                time.sleep(AGAIN_SECONDS if self._problems else LOOK_SECONDS)
 
     def _next(self) -> bool:
-        """Brings the first file that is missing. False: there is none, or it can not be had now."""
+        """Fetch the first requested file that is missing. Returns False if none is missing or none can be fetched now."""
         folder = self._folder
         assert folder is not None
         files = data_requests.read_requests(folder)
         names = {file.name for file in files}
         for found in data_requests.list_downloaded(folder):
             if found.name not in names:
-                found.unlink()  # first: what a rank finds here is kept
+                found.unlink()  # before unlocking, so that a rank never sees a link to a file that can be evicted
         if self._cache is not None:
             self._cache.keep(files)
         problems: dict[str, DownloadProblem] = {}
@@ -89,7 +92,7 @@ class Preload:
         return moved
 
     def _bring(self, folder: Path, file: DataFile) -> bool:
-        """False: it is there already, or another pod is bringing it to this disk."""
+        """Download a file or link it from the cache. Returns False if it is present or another pod is downloading it."""
         found = folder / file.name
         bucket, _, key = file.url.removeprefix("s3://").partition("/")
         if file.crc32 is None or file.size_bytes is None:
@@ -99,11 +102,11 @@ class Preload:
             with draft.open("wb") as opened:
                 size_bytes = sum(opened.write(piece) for piece in self._content(bucket, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
-                raise DamagedCheckpointError(f"a file of {file.url} is shorter than it says; copy it again")
+                raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")
             draft.rename(found)
             return True
         if self._cache is None:
-            raise StoreRejectedError("token data in S3 is kept on a disk of the node: set spec.cache")
+            raise StoreRejectedError("token data in S3 requires a cache on the node's disk; set spec.cache")
         if not self._cache.take(file):
             starts = range(0, file.size_bytes, PART_BYTES)
             parts = [(key, range(start, min(start + PART_BYTES, file.size_bytes))) for start in starts]
@@ -125,7 +128,7 @@ class Preload:
         except (
             ObjectNotFoundError,
             StoreRejectedError,
-        ):  # S3 says 403 of what is not there to keys that may not list the bucket
+        ):  # without permission to list the bucket, S3 returns 403 for a missing object
             if file.optional:
                 return []
             raise
@@ -138,19 +141,19 @@ class Preload:
         return self._stores[bucket]
 
     def _lasts(self, file: DataFile, error: Exception) -> bool:
-        """What came damaged is fetched once more."""
+        """Return whether a download error is permanent. A corrupt download is retried once."""
         if isinstance(error, StoreAuthenticationError):
             now = time.monotonic()
             self._denied_since = self._denied_since or now
             return now - self._denied_since > RENEWAL_SECONDS
-        return isinstance(error, (ObjectNotFoundError, StoreRejectedError, PermissionError)) or (
-            isinstance(error, DamagedCheckpointError) and file.name in self._told[1]
-        )
+        if isinstance(error, DamagedCheckpointError):
+            return file.name in self._problems
+        return isinstance(error, (ObjectNotFoundError, StoreRejectedError, PermissionError))
 
     def _tell(self, folder: Path, problems: dict[str, DownloadProblem]) -> None:
         for name, problem in problems.items():
-            if self._told[1].get(name) != problem:
-                logger.warning("%s can not be brought: %s", name, problem.message)
-        if (folder, problems) != self._told and (problems or self._told[1]):
+            if self._problems.get(name) != problem:
+                logger.warning("cannot download %s: %s", name, problem.message)
+        if (folder, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
             data_requests.write_problems(folder, problems)
-        self._told = folder, problems
+        self._problems_dir, self._problems = folder, problems

@@ -1,6 +1,6 @@
-"""What is kept of ranks that do not move, before anything is killed. Called by `witness` in a thread.
+"""Collection of diagnostics from stalled or failed ranks before they are killed.
 
-Nothing here needs a rank to do anything but to answer for its collectives, and that is not waited for.
+Only the flight recorder dump needs the rank's cooperation, and collection does not wait for it.
 """
 
 import os
@@ -24,9 +24,9 @@ BETWEEN_SECONDS = 1.0
 FRAMES = 12
 FRAME_CHARACTERS = 160
 CHILDREN = 64
-"""Of one rank: as many as can mostly be looked at between the two looks at the rank itself."""
+"""At most this many child processes are inspected per rank, which usually fits between the rank's two stack samples."""
 CHILDREN_SECONDS = 3.0
-"""So long after the beginning no more of them are looked at."""
+"""No further child processes are inspected once the inspection of a rank has taken this long."""
 COLLECTIVES = 100
 FILE_CHARACTERS = 64 * 1024
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
@@ -37,17 +37,17 @@ POD_FILES = (
     "/proc/loadavg",
     "/proc/meminfo",
 )
-"""Of cgroup v2, then v1; what is not there is left out."""
+"""The cgroup v2, cgroup v1 and /proc files that are included in diagnostics if they exist."""
 
 
 def known(subjects: Sequence[Subject]) -> dict[str, Any]:
-    """Of ranks of which one ended badly, without asking the others."""
+    """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any process."""
     ranks = [{"rank": one.rank, "exit_code": one.exit_code, **_kept(one)} for one in subjects]
     return {"ranks": ranks, **_pod()}
 
 
 def _pod() -> dict[str, Any]:
-    """Its memory, and what else tells of it and of the load of its node."""
+    """Return the pod's memory usage and the kernel's memory and load statistics."""
     files = {path: text for path in POD_FILES if (text := _read(path))}
     return {"memory": vars(cgroup_memory.read_memory_stats()), "pod": files}
 
@@ -57,8 +57,10 @@ def _kept(subject: Subject) -> dict[str, Any]:
 
 
 def collect(subjects: Sequence[Subject]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
-    """The short form for the report and the whole for people: about two seconds, and never more than seven, however many
-    can not be read: all are looked at at once."""
+    """Inspect all running ranks in parallel. Returns stack summaries for the operator and the full diagnostics document.
+
+    This takes about two seconds, and at most seven even if processes cannot be read.
+    """
     living = [(subject.pid, subject) for subject in subjects if subject.pid is not None]
     with ThreadPoolExecutor(max_workers=len(living) or 1) as each:
         found = list(each.map(lambda one: _look(one[0], one[1], len(living)), living))
@@ -66,9 +68,11 @@ def collect(subjects: Sequence[Subject]) -> tuple[tuple[Stack, ...], dict[str, A
 
 
 def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, Any]]:
-    """Twice, to see whether anything changes; at its children in between. At the process that tells where it is, if one does: what
-    was started may be a shell that waits for it. `ranks`: how many the pod has."""
-    tells = subject.progress.get("pid", 0)  # before the rank has imported anything it is this agent
+    """Sample a rank's stacks twice to see whether it is progressing, and inspect its children in between.
+
+    The process that writes the progress record is preferred, because `root_pid` may be a wrapper shell.
+    """
+    tells = subject.progress.get("pid", 0)  # this is the agent's PID until the rank first writes its record
     below = descendants(started)
     pid = tells if tells in below else started
     began, cpu = time.monotonic(), _cpu_seconds(pid)
@@ -107,7 +111,7 @@ def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, 
 
 
 def _children(living: list[int], until: float) -> dict[str, Any]:
-    """Workers of a data loader, for example; and how many of them were not looked at."""
+    """Return the state and stacks of child processes, such as data loader workers, and the number skipped."""
     seen = [
         {
             "pid": child,
@@ -128,13 +132,13 @@ def _state(pid: int) -> str:
 
 
 def _cpu_seconds(pid: int) -> float:
-    """Of all its threads."""
+    """Return the user and system CPU time of all threads of a process, in seconds."""
     fields = _stat(pid)
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND if fields else 0.0
 
 
 def _stat(pid: int) -> list[str]:
-    """Fields of /proc/PID/stat from the state on."""
+    """Return the fields of /proc/PID/stat that follow the process name."""
     return _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
 
 

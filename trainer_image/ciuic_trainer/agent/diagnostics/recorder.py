@@ -1,6 +1,6 @@
-"""Keeps what was seen of a failure: asked for by the operator when nothing moves, by itself when a rank ends badly.
+"""Recording of diagnostics, at the operator's request during a stall and automatically when a rank fails.
 
-Used by `runtime` on its event loop. Collecting and uploading happen in a thread; only the end of a job waits for them.
+Collection and upload run in worker threads. Only the agent's shutdown waits for them.
 """
 
 import asyncio
@@ -23,45 +23,47 @@ from . import collect
 logger = logging.getLogger(__name__)
 
 KEPT = 8
-"""Files in the pod: some failures, however long it lives."""
+"""The pod's disk retains only this many of the newest diagnostics files."""
 Collect = Callable[[], tuple[tuple[Stack, ...], dict[str, Any]]]
 
 
 @dataclass
 class Witness:
+    """Collects diagnostics, writes them to the pod's disk and uploads them to S3."""
+
     store: CheckpointRepository | None
     folder: Path
-    """In the pod. `kubectl deepseek diagnostics` reads it where the store has nothing."""
+    """The directory in the pod that `kubectl deepseek diagnostics` reads if S3 has no diagnostics."""
     threads: Executor
     told: Callable[[], None]
-    """Called, on the loop, when there is more to report."""
+    """Called on the event loop when new diagnostics are ready to be reported."""
     gpus: Callable[[], dict[str, Any]]
-    """What the driver says of them now."""
-    uploading: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "evidence"))
-    """Of its own: a store that is away holds each for a minute, and copies in memory are to come back meanwhile."""
+    """Returns the current GPU faults and usage counters."""
+    uploading: Executor = field(default_factory=lambda: ThreadPoolExecutor(2, "diagnostics"))
+    """Uploads have their own threads, so that an S3 outage cannot delay a restore from memory."""
     newest: Diagnostics | None = None
     _taken: dict[tuple[int, int], int] = field(default_factory=dict)
-    """By attempt and number: as which of all it was asked for."""
+    """The arrival order of each diagnostics request, keyed by attempt and request number."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def ask(self, attempt: int, number: int, slot: int, look: Callable[[], Sequence[Subject]]) -> None:
-        """What ranks do that do not move. The same question again changes nothing, and looks at nothing."""
+        """Start collecting the stacks of stalled ranks. A repeated request is ignored."""
         if self._is_new(attempt, number):
             subjects = look()
             self._begin(attempt, number, slot, lambda: collect.collect(subjects))
 
     def keep(self, attempt: int, slot: int, look: Callable[[], Sequence[Subject]]) -> None:
-        """What is known of ranks of which one ended badly: the others are about to be killed."""
+        """Record the state of all ranks after one has failed and before the others are killed, once per attempt."""
         if self._is_new(attempt, 0):
             whole = collect.known(look())
             self._begin(attempt, 0, slot, lambda: ((), whole))
 
     def done(self) -> bool:
-        """Nothing is being collected or uploaded any more."""
+        """Return whether all collection and upload tasks have finished."""
         return not self._tasks
 
     def upload_profile(self, file: Path) -> None:
-        """A trace that a rank has written."""
+        """Start uploading a rank's profiler trace, if the job has a checkpoint store."""
         if self.store is not None:
             self._follow(asyncio.create_task(self._upload_profile(self.store, file)))
 
@@ -75,7 +77,7 @@ class Witness:
         except (StoreError, OSError) as error:
             logger.warning("%s could not be uploaded: %s", file.name, error)
             return
-        logger.info("profile: %s", place)
+        logger.info("uploaded the profiler trace to %s", place)
 
     def _is_new(self, attempt: int, number: int) -> bool:
         new = (attempt, number) not in self._taken
@@ -102,7 +104,7 @@ class Witness:
         try:
             await loop.run_in_executor(self.threads, lambda: self._write(f"a{attempt}-{number}.json", data))
         except OSError as error:
-            logger.warning("evidence could not be written to %s: %s", self.folder, error)
+            logger.warning("diagnostics could not be written to %s: %s", self.folder, error)
         if self.store is None:
             return
         name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
@@ -110,7 +112,7 @@ class Witness:
         try:
             place = await loop.run_in_executor(self.uploading, lambda: store.put_diagnostics(name, data))
         except StoreError as error:
-            logger.warning("evidence %s could not be uploaded: %s", name, error)
+            logger.warning("diagnostics file %s could not be uploaded: %s", name, error)
             return
         self._tell(Diagnostics(attempt=attempt, request_id=number, stacks=stacks, uri=place))
 
@@ -123,7 +125,7 @@ class Witness:
             old.unlink()
 
     def _tell(self, found: Diagnostics) -> None:
-        """An upload may end after something newer was found."""
+        """Include the diagnostics in future reports, unless newer ones were collected during their upload."""
         newest = self.newest
         if newest is not None and self._order(found) < self._order(newest):
             return

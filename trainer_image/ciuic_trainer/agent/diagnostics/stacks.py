@@ -1,7 +1,6 @@
-"""Where the threads of a Python process are, as py-spy reads it out of the process's memory. Called by `evidence`.
+"""Python stack traces, read from another process's memory with py-spy.
 
-The process takes no part in it: it is neither signalled nor paused, and may be stopped, or within a native loop that
-keeps the interpreter's lock.
+The target is neither signaled nor paused, so this works even if it is stopped or holds the GIL in native code.
 """
 
 import subprocess
@@ -11,7 +10,7 @@ from pathlib import Path, PurePosixPath
 import msgspec
 
 READ_SECONDS = 2.0
-"""16 ms are usual; a process that the kernel holds up can hold up its reader."""
+"""The timeout for py-spy. It usually needs 16 ms, but can block on a process that is stuck in the kernel."""
 PATH_PARTS = 3
 
 
@@ -22,7 +21,7 @@ class _Frame(msgspec.Struct, frozen=True):
 
 
 class _Thread(msgspec.Struct, frozen=True):
-    """As py-spy writes it; the rest of it is skipped."""
+    """The relevant fields of one thread in py-spy's JSON output."""
 
     frames: list[_Frame]
     os_thread_id: int | None = None
@@ -32,17 +31,17 @@ class _Thread(msgspec.Struct, frozen=True):
 
 class ThreadStack(msgspec.Struct, frozen=True):
     name: str
-    holds_interpreter: bool
+    holds_gil: bool
     frames: tuple[str, ...]
-    """`file:line function`, innermost first."""
+    """The stack frames in the form `file:line function`, innermost first."""
 
 
 def read(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
-    """The threads, the main one first; where they can not be read there are none, and the second says why."""
+    """Return the stacks of a process, main thread first, and an error message if they could not be read."""
     program = str(Path(sys.executable).with_name("py-spy"))
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     try:
-        # The agent may collect the child before `run` does, so its exit code says nothing.
+        # The exit code is unreliable, because the agent may reap the child before `run` does.
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=READ_SECONDS, check=False)
         threads = msgspec.json.decode(done.stdout or b"[]", type=list[_Thread])
     except (OSError, subprocess.TimeoutExpired, msgspec.DecodeError) as error:
@@ -59,5 +58,5 @@ def _told(thread: _Thread) -> ThreadStack:
 
 
 def _short(path: str) -> str:
-    """`distributed/nn/functional.py` says more than the path of the environment before it."""
+    """Shorten a source path to its last components, such as `distributed/nn/functional.py`."""
     return "/".join(PurePosixPath(path).parts[-PATH_PARTS:])

@@ -1,7 +1,4 @@
-"""What NVIDIA's driver says against the GPUs of this pod. Watched for `runtime` where the job's accelerator is nvidia.
-
-It only tells: what an error means is decided by the operator.
-"""
+"""Monitoring of the pod's NVIDIA GPUs. The agent only reports faults; the operator decides how to react."""
 
 import logging
 import math
@@ -21,42 +18,42 @@ logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 5.0
 SILENT_SECONDS = 10.0
-"""No answer takes so long. Opening the library may, where it has to load the driver first, and is not timed."""
+"""The GPU driver is unresponsive if a query takes longer than this. Initialization may be slower and is not timed."""
 MATTERS_SECONDS = 1800.0
-"""Ranks that have lived for longer with an error stand still, or fail, for another reason."""
+"""An XID error is no longer reported after this time, because it is unlikely to explain a later failure."""
 Answer = TypeVar("Answer")
 
 
 class GpuWatch:
-    """Looks in a thread of its own: a driver that hangs answers never."""
+    """Polls NVML for GPU faults in a dedicated thread, because a hung driver blocks its caller forever."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        """`changed` is called, in that thread, when there is more or less to tell."""
+        """Create the monitor. `on_change` is called in its thread whenever the GPU faults change."""
         self._changed = changed
         self._errors: dict[int, dict[int, float]] = {}
-        """Of each GPU, and when: one that matters little may follow one that matters."""
+        """The time of each XID, by GPU. All are retained, because a harmless error may follow a serious one."""
         self._noted: tuple[GpuFault, ...] = ()
         self._states: tuple[GpuState, ...] = ()
         self._asked_at = math.inf
-        """When the question was put to the driver that it has not answered yet."""
+        """The monotonic start time of the pending driver query, or infinity if there is none."""
 
     @property
     def told(self) -> tuple[GpuFault, ...]:
-        """Has to be asked for: nobody is called because the driver is silent."""
+        """The current GPU faults. Poll this property, because an unresponsive driver does not trigger `on_change`."""
         is_silent = time.monotonic() - self._asked_at > SILENT_SECONDS
         return (*self._noted, GpuFault(gpu=0, unresponsive=True)) if is_silent else self._noted
 
     def evidence(self) -> dict[str, Any]:
-        """For people: also what the GPUs did when they were last looked at, which was mostly before a rank ended."""
+        """Return the GPU faults and the last sampled usage counters, which usually predate a rank's exit."""
         return {"gpus": [asdict(fault) for fault in self.told], "gpu_use": [vars(state.use) for state in self._states]}
 
     def start(self) -> None:
         threading.Thread(target=self._look, name="gpus", daemon=True).start()
 
     def begin(self) -> None:
-        """Another attempt: errors of the processes before it say nothing of it. What the driver wants done, it says on."""
+        """Clear the XID errors of the previous attempt. Recovery actions that the driver requires are still reported."""
         self._errors = {}
-        self._noted = self._told_of(self._states)  # ranks may start before the driver is asked again
+        self._noted = self._told_of(self._states)  # ranks may start before the next poll
 
     def _look(self) -> None:
         try:
@@ -67,13 +64,13 @@ class GpuWatch:
                 began = time.monotonic()
                 event = self._answer(lambda: nvml.wait_for_xid(int(LOOK_SECONDS * 1000)))
                 if event is None and time.monotonic() - began < LOOK_SECONDS / 2:
-                    time.sleep(LOOK_SECONDS)  # the driver can not wait: a GPU is lost, or has no events
+                    time.sleep(LOOK_SECONDS)  # the wait returns early if a GPU is lost or does not support events
                 if event is not None:
                     self._hear(event)
-                    self._note(states)  # at once: after such an error the next question may get no answer
+                    self._note(states)  # report now, because the next query may hang after this error
                 states = self._answer(nvml.read_states)
         except NVMLError as error:
-            logger.warning("GPUs are not watched: %s", error)
+            logger.warning("GPU monitoring is disabled: %s", error)
 
     def _answer(self, ask: Callable[[], Answer]) -> Answer:
         self._asked_at = time.monotonic()
@@ -95,10 +92,12 @@ class GpuWatch:
 
     def _told_of(self, states: tuple[GpuState, ...]) -> tuple[GpuFault, ...]:
         since = time.monotonic() - MATTERS_SECONDS
-        errors = {gpu: [xid for xid, at in of.items() if at > since] for gpu, of in self._errors.items()}
-        return tuple(
-            GpuFault(gpu=gpu, xid=xid, recovery=state.recovery)
-            for gpu, state in enumerate(states)
-            for xid in ((LOST_XID,) if state.lost else errors.get(gpu) or (0,))
-            if xid or state.recovery
-        )
+        faults: list[GpuFault] = []
+        for gpu, state in enumerate(states):
+            xids = [xid for xid, seen_at in self._errors.get(gpu, {}).items() if seen_at > since]
+            if state.lost:
+                xids = [LOST_XID]
+            faults += [
+                GpuFault(gpu=gpu, xid=xid, recovery=state.recovery) for xid in xids or [0] if xid or state.recovery
+            ]
+        return tuple(faults)

@@ -1,7 +1,4 @@
-"""One shard out of another pod's memory, checked against its checksum.
-
-Called from threads: of `neighbours_copies`, which keeps copies, and of `restoring`, which goes on from one.
-"""
+"""A blocking HTTPS client that streams a checkpoint shard from a peer's memory and verifies its checksum."""
 
 import hashlib
 import ssl
@@ -18,9 +15,9 @@ from ciuic_trainer.checkpointing.shard_reader import ShardStream
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 
-PATH = "/v1/neighbour"
+PATH = "/v1/peer"
 SCHEME = "Bearer"
-CHECKSUM, DUE = "X-Ciuic-Crc32", "X-Ciuic-Due"
+CHECKSUM, DUE = "X-Ciuic-Crc32", "X-Ciuic-Persist"
 SILENT_SECONDS = 10.0
 PIECE_BYTES = 1024**2
 
@@ -28,34 +25,35 @@ PIECE_BYTES = 1024**2
 def read_shard(
     listener: Listener | None, token: str, checkpoint: CheckpointId, wanted: Callable[[], bool], rank: int
 ) -> Copy:
-    """Raises Damaged, Unreachable, or Abandoned where it is not wanted any more: at once or while it is read.
+    """Open a stream of one rank's checkpoint shard from a peer's memory.
 
-    An agent that was started anew has another certificate, and knows no token until it has heard the operator. Its copies
-    are still there: that is no fault of theirs.
+    Opening or reading raises an error if the peer is unreachable, the shard is missing or corrupt, or `is_needed` returns
+    False. A certificate or token mismatch counts as unreachable: a restarted peer agent has a new certificate and no
+    token yet, but its replicas are still valid.
     """
     if listener is None:
-        raise StoreUnreachableError("it is not known yet where the neighbour listens")
+        raise StoreUnreachableError("the peer's address is not known yet")
     host, _, port = listener.address.rpartition(":")
     connection = HTTPSConnection(host, int(port), timeout=SILENT_SECONDS, context=_any_certificate())
     try:
         connection.connect()
         certificate = connection.sock.getpeercert(binary_form=True)
         if hashlib.sha256(certificate or b"").hexdigest() != listener.certificate:
-            raise StoreUnreachableError("somebody else answers in the neighbour's place")
+            raise StoreUnreachableError("the server at the peer's address has an unexpected TLS certificate")
         headers = {"Authorization": f"{SCHEME} {token}"}
         connection.request("GET", f"{PATH}/{rank}/{checkpoint}", headers=headers)
         response = connection.getresponse()
         if response.status == HTTPStatus.FORBIDDEN:
-            raise StoreUnreachableError("the neighbour is not of this attempt")
+            raise StoreUnreachableError("the peer rejected the token of this attempt")
         if response.status != 200:
             raise DamagedCheckpointError(
-                f"the neighbour does not have {checkpoint} of rank {rank} (status {response.status})"
+                f"the peer does not have checkpoint {checkpoint} of rank {rank} (HTTP {response.status})"
             )
         size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM])
         due = response.headers[DUE] == "1"
     except (OSError, HTTPException) as error:
         connection.close()
-        raise StoreUnreachableError(f"the neighbour does not answer: {error}") from error
+        raise StoreUnreachableError(f"the peer is not responding: {error}") from error
     except (DamagedCheckpointError, StoreUnreachableError):
         connection.close()
         raise
@@ -65,7 +63,7 @@ def read_shard(
 def _checked(
     connection: HTTPSConnection, response: HTTPResponse, expected: tuple[int, int], wanted: Callable[[], bool]
 ) -> Generator[memoryview, None, None]:
-    """The last piece comes only when all of it is sound."""
+    """Yield the response in chunks, withholding the last one until the size and CRC-32 have been verified."""
     size_bytes = crc = 0
     last = memoryview(b"")
     try:
@@ -75,16 +73,18 @@ def _checked(
             yield last
             size_bytes, crc, last = size_bytes + len(piece), zlib.crc32(piece, crc), memoryview(piece)
     except (OSError, HTTPException) as error:
-        raise StoreUnreachableError(f"the neighbour broke off: {error}") from error
+        raise StoreUnreachableError(f"the transfer from the peer was interrupted: {error}") from error
     finally:
         connection.close()
     if (size_bytes, crc) != expected:
-        raise DamagedCheckpointError("the neighbour's copy fails its checksum: it was written over, or is damaged")
+        raise DamagedCheckpointError(
+            "the shard from the peer has a checksum mismatch: it was overwritten or is corrupt"
+        )
     yield last
 
 
 def _any_certificate() -> ssl.SSLContext:
-    """It is compared with the digest that the operator told."""
+    """Return a TLS context without CA verification. The caller must check the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context

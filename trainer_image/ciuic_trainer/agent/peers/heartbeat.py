@@ -1,6 +1,6 @@
-"""Agents that know their neighbours: each answers on one TLS listener, and asks those beside it every second. Used by `runtime`.
+"""Heartbeats between agents: each agent runs a TLS server and pings the agents of adjacent slots every second.
 
-What comes of it is worth a word to the operator: a pod that it does not hear and that no neighbour reaches is lost.
+The operator considers a pod lost if neither it nor the pod's peers can reach it.
 """
 
 import asyncio
@@ -27,27 +27,29 @@ ANSWER_SECONDS = 1.5
 
 @dataclass
 class _Known:
-    """A neighbour and what came of asking it."""
+    """A peer agent and the state of the heartbeats sent to it."""
 
     neighbour: Peer
     pinging: asyncio.Task[None]
     silent_seconds: float = 0.0
     soon: asyncio.Event = field(default_factory=asyncio.Event)
-    """Ask at once."""
+    """Setting this event sends the next heartbeat immediately."""
 
 
 class Neighbours:
+    """Serves heartbeat and shard requests from peer agents, and tracks whether those peers respond."""
+
     def __init__(self, identity: Identity, address: str, copies: Copies) -> None:
-        """`address` is the one at which other pods reach this one."""
+        """Create the peer server without starting it. `address` is the IP address at which other pods reach this one."""
         self._copies = copies
         self._identity = identity
         self._address = address
         self._known: dict[int, _Known] = {}
-        """By slot."""
+        """The monitored peers, keyed by slot."""
         self._runner: web.AppRunner | None = None
         self._session: aiohttp.ClientSession | None = None
         self.listener: Listener | None = None
-        """None until it listens."""
+        """The address and certificate fingerprint of this agent's server, or None until it has started."""
 
     async def start(self) -> None:
         app = web.Application()
@@ -69,7 +71,7 @@ class Neighbours:
             await self._runner.cleanup()
 
     def know(self, told: Iterable[Peer]) -> None:
-        """All neighbours there are. Of a pod that the operator does not know where to find, the old address stays."""
+        """Replace the set of monitored peers. A known peer that is listed without an address keeps its previous one."""
         neighbours = {neighbour.slot: neighbour for neighbour in told}
         for slot, known in list(self._known.items()):
             now = neighbours.get(slot)
@@ -85,11 +87,12 @@ class Neighbours:
                 self._known[slot] = _Known(neighbour, pinging)
 
     def ask_soon(self) -> None:
-        """Ranks here have made a copy in memory: those beside them have made theirs in the same moment."""
+        """Ping all peers now. Ranks take snapshots at the same step, so a new local one means that peers have one too."""
         for known in self._known.values():
             known.soon.set()
 
     def seen(self) -> tuple[PeerHealth, ...]:
+        """Return how long each peer has been unresponsive, in slot order."""
         return tuple(
             PeerHealth(incarnation=known.neighbour.incarnation, unreachable_seconds=round(known.silent_seconds, 1))
             for _, known in sorted(self._known.items())
@@ -99,7 +102,9 @@ class Neighbours:
         return self._known[slot].neighbour.listener if slot in self._known else None
 
     async def _answer(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._copies.newest()) if self._copies.knows(request) else web.Response(status=204)
+        if not self._copies.knows(request):
+            return web.Response(status=204)
+        return web.Response(body=self._copies.newest())
 
     async def _ping_forever(self, slot: int, listener: Listener) -> None:
         while True:
@@ -108,18 +113,18 @@ class Neighbours:
             known = self._known[slot]
             if answered:
                 if known.silent_seconds >= ANSWER_SECONDS:
-                    logger.info("slot %s answers again after %.0f s", slot, known.silent_seconds)
+                    logger.info("the peer in slot %s is responding again after %.0f s", slot, known.silent_seconds)
                 known.silent_seconds = 0.0
             with suppress(TimeoutError):
                 async with asyncio.timeout(PING_SECONDS):
                     await known.soon.wait()
             known.soon.clear()
             if not answered:
-                # Time in which this agent itself stood still says nothing of the neighbour.
+                # Cap the increment, so that a stall of this agent is not blamed on the peer.
                 known.silent_seconds += min(time.monotonic() - began, ANSWER_SECONDS + PING_SECONDS)
 
     async def _ping(self, slot: int, listener: Listener) -> bool:
-        """Whatever is answered: who shows the right certificate lives."""
+        """Send one heartbeat and return whether the peer is alive. Any response with the expected certificate counts."""
         assert self._session is not None
         pin = aiohttp.Fingerprint(bytes.fromhex(listener.certificate))
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
@@ -132,4 +137,6 @@ class Neighbours:
 
 def url(listener: Listener) -> str:
     host, _, port = listener.address.rpartition(":")
-    return f"https://{f'[{host}]' if ':' in host else host}:{port}{PATH}"
+    if ":" in host:
+        host = f"[{host}]"
+    return f"https://{host}:{port}{PATH}"

@@ -1,8 +1,8 @@
-"""Copies of checkpoints in the neighbour's memory, so that a pod that is lost takes no step with it. Used by `neighbours`.
+"""Replication of snapshots to a peer's memory, so that they survive the loss of a pod.
 
-Each pod keeps the newest shards of the slot before its own, and a new pod takes its own from the slot behind it. Nobody
-waits for such a copy: it is read from a buffer that is not held, and thrown away where it was written over meanwhile. By
-then the checkpoint is too old in all other memories to be of use.
+Pods form a ring: each holds replicas for the previous slot, and a replacement pod restores from the next slot.
+Replication never blocks training. The source buffer is read without a lock, and the replica is discarded if the buffer
+was overwritten meanwhile. By then the other pods have overwritten that snapshot too.
 """
 
 import asyncio
@@ -37,22 +37,24 @@ PIECE_BYTES = 256 * 1024
 
 
 class Copies:
+    """Serves this pod's snapshots to peers and stores replicas of the previous slot's snapshots."""
+
     def __init__(self, config: AgentConfig, launch: Launch) -> None:
         self._wanted = config.memory_peers > 0
         self._nodes = config.nodes
         self._launch = launch
         self._said = ""
-        self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="copies")
+        self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
         self._lock = threading.Lock()
-        """Held where an attempt ends, and where a kept copy begins to be written over."""
+        """Prevents a transfer from starting to overwrite a replica after its attempt has ended."""
         self._copying: asyncio.Task[None] | None = None
         self._attempt: Directive | None = None
-        """Whose checkpoints are copied: set while its ranks run."""
+        """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
         self._token = ""
-        """Of the newest attempt: who has another is not of it. Empty: nobody is."""
+        """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
         self._own: pod_tier.Tiers = {}
         self._kept: pod_tier.Tiers = {}
-        """Of the ranks of the slot before."""
+        """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def hear(self, directive: Directive) -> None:
         if self._wanted and directive.slot != SPARE:
@@ -61,28 +63,28 @@ class Copies:
             self._kept = self._launch.copies(self._before(directive))
 
     def begin(self, directive: Directive) -> None:
-        """The attempt was released: from here on its checkpoints are the ones to keep."""
+        """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
         if self._wanted:
             pod_tier.discard_dead_branches(self._kept, directive)
             self._attempt = directive
 
     def end(self) -> None:
-        """What is whole here now stays until the next attempt has begun: it may go on from it."""
+        """Stop replicating. Complete replicas are retained, because the next attempt may restore from them."""
         with self._lock:
             self._attempt = None
 
     def kept(self) -> tuple[CheckpointId, ...]:
-        """Whole, of every rank of the slot before."""
+        """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
         return pod_tier.held(self._kept)
 
     def keeper(self, directive: Directive) -> int:
-        """The slot that keeps copies of this one."""
+        """Return the slot that holds the replicas of this pod's snapshots."""
         return (directive.slot + 1) % self._nodes
 
     def _before(self, directive: Directive) -> int:
         return (directive.slot - 1) % self._nodes
 
-    # --- giving ---------------------------------------------------------------------------------------------------
+    # --- Serving shards to peers ---
 
     def knows(self, request: web.Request) -> bool:
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
@@ -93,11 +95,12 @@ class Copies:
         return {"Authorization": f"{SCHEME} {self._token}"} if self._token else {}
 
     def newest(self) -> bytes:
-        """What the neighbour may want to copy."""
+        """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
         held = pod_tier.held(self._own) if self._attempt is not None else ()
         return msgspec.json.encode(held[:1])
 
     async def give(self, request: web.Request) -> web.StreamResponse:
+        """Stream a snapshot or replica shard to a peer. Responds with 403 to a wrong token and 404 to an unknown shard."""
         if not self.knows(request):
             return web.Response(status=403)
         checkpoint = CheckpointId.parse(request.match_info["checkpoint"])
@@ -108,19 +111,19 @@ class Copies:
             with tier.open_unlocked(checkpoint, PIECE_BYTES) as (held, pieces):
                 response = web.StreamResponse(headers={CHECKSUM: str(held.crc32), DUE: str(int(held.persist))})
                 response.content_length = held.size_bytes
-                response.force_close()  # it may end early
+                response.force_close()  # the body may be shorter than announced
                 await response.prepare(request)
                 for piece in pieces:
                     await response.write(piece)
-                    await asyncio.sleep(0)  # a fast connection would keep the agent from everything else
+                    await asyncio.sleep(0)  # otherwise a fast connection would starve the event loop
         except SnapshotNotFoundError:
             return web.Response(status=404)
         return response
 
-    # --- keeping --------------------------------------------------------------------------------------------------
+    # --- Storing replicas ---
 
     def offered(self, slot: int, listener: Listener, answer: bytes) -> None:
-        """What a neighbour has. That of the slot before is copied unless it is here, one after the other."""
+        """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already running."""
         attempt = self._attempt
         if attempt is None or slot != self._before(attempt) or (self._copying is not None and not self._copying.done()):
             return
@@ -136,14 +139,14 @@ class Copies:
         said = str(outcome) if known else "".join(traceback.format_exception(outcome))
         if said != self._said:
             self._said = said
-            logger.warning("the neighbour's checkpoint %s is not copied: %s", checkpoint, said)
+            logger.warning("cannot replicate the peer's checkpoint %s: %s", checkpoint, said)
 
     def _keep(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         def wanted() -> bool:
             return self._attempt is attempt
 
         tiers = self._kept
-        # Where some shards of a checkpoint were not to be had, the others go: the next one would be written over a whole copy.
+        # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
         useful = {*pod_tier.held(tiers), checkpoint}
         for tier in tiers.values():
             for held in tier.list_snapshots():

@@ -1,6 +1,6 @@
-"""By what an agent is known to its neighbours: a certificate made at its start, of which the operator tells them the digest.
+"""The self-signed TLS certificate that identifies an agent to its peers.
 
-Nobody signs it and no name in it counts. Used by `neighbours`.
+Each agent creates one at startup. Peers verify only its fingerprint, which they receive from the operator.
 """
 
 import hashlib
@@ -17,13 +17,13 @@ MAKE = ("openssl", "req", "-x509", *KEY, "-days", "3650", "-subj", "/CN=agent")
 @dataclass(frozen=True)
 class Identity:
     context: ssl.SSLContext
-    """Of the listener."""
+    """The TLS context of the server that peers connect to."""
     certificate: str
-    """SHA-256, in hexadecimal."""
+    """The SHA-256 fingerprint of the certificate, in hexadecimal."""
 
 
 def make() -> Identity:
-    """Python's TLS takes key and certificate from files only: they are gone before anybody can connect."""
+    """Generate a key and a self-signed certificate. The files that `ssl` needs to load them are deleted immediately."""
     with tempfile.TemporaryDirectory() as folder:
         key, certificate = Path(folder) / "key.pem", Path(folder) / "certificate.pem"
         subprocess.run([*MAKE, "-keyout", key, "-out", certificate], check=True, capture_output=True)

@@ -1,4 +1,4 @@
-"""Why a rank ended, in a form that can be compared and read. Pure; used by `reporting`."""
+"""Extraction of a readable cause and a comparable fingerprint from a failed rank's exit code and log lines."""
 
 import re
 import signal
@@ -10,30 +10,30 @@ from ciuic_trainer.ipc.messages import FATAL_ERROR_PREFIX
 from ciuic_trainer.system.cgroup_memory import OomKill
 
 LAST_LINES = 20
-"""In which an error is looked for: one that was caught may stand before them."""
+"""Only this many final log lines are searched for the error, because earlier errors may have been handled."""
 SUMMARY = "wandb: "
-"""So begins each line of what wandb prints after an error, which may be longer."""
+"""Lines with this prefix are ignored, because the long summary that wandb prints at exit would hide the error."""
 LINE_CHARACTERS = 400
 RAW_CHARACTERS = 4 * LINE_CHARACTERS
-"""With what is not shown, as colours."""
+"""The length limit of a log line before its ANSI escape sequences are removed."""
 CAUSE_CHARACTERS = 160
 
 _ERROR = re.compile(r"^\s*[\w.]*(Error|Exception|Interrupt|Exit)\b")
 _TERMINATED = re.compile(r"^(  what\(\): +|.* Aborting process on rank \d+ due to )")
-"""What C++ says of an exception that nobody caught, and torch where its watchdog over NCCL ends the rank."""
+"""Matches the message of an uncaught C++ exception or of an abort by PyTorch's NCCL watchdog."""
 _FRAMES = re.compile(r"^(frame #\d+: |Exception raised from )")
-"""Where it was thrown."""
+"""Matches the lines of a C++ stack trace."""
 _ASIDE = re.compile(r"^Exception (ignored|in thread)\b")
-"""What fails behind a rank's back, or because it ends: a traceback follows, up to the next line at the margin."""
+"""Matches the start of a traceback from a background thread or a finalizer, which does not cause the rank's exit."""
 _CHAINED = re.compile(r"^(The above exception was|During handling of the above)")
-"""Another traceback of the same follows."""
+"""Matches the line that Python prints between chained tracebacks."""
 _TRAINER = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.split("{rank}"))))
-"""How the trainer begins the one sentence that it ends with."""
+"""Matches the prefix of the built-in trainer's fatal error message."""
 _RANK = re.compile(r"^\[rank\d+\]: ")
-"""What torch puts before each line of a traceback."""
+"""Matches the rank prefix that PyTorch adds to each line of a traceback."""
 _COLOUR = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|\btmp[a-z0-9_]{8}\b|\d+")
-"""And what Python names temporary files."""
+"""Matches the parts of an error that vary between runs: addresses, temporary file names and numbers."""
 _OUT_OF_MEMORY = re.compile(
     r"out.?of.?memory|\bMemoryError|bad_alloc|ALLOC_FAILED|can(no|')t allocate memory", re.IGNORECASE
 )
@@ -94,13 +94,13 @@ def classify_error(text: str) -> FailureKind:
 
 
 def _harmless(line: str) -> str:
-    """Without colours, and without what would change the terminal or the order of the letters where it is shown."""
+    """Remove ANSI escape sequences and replace unprintable characters, so that the line is safe to show in a terminal."""
     return "".join(letter if letter.isprintable() or letter == "\t" else "\ufffd" for letter in _COLOUR.sub("", line))
 
 
 def _ended(exit_code: int) -> str:
     if exit_code >= 0:
-        return f"ended with exit code {exit_code}"
+        return f"exited with code {exit_code}"
     try:
         return f"was killed by {signal.Signals(-exit_code).name}"
     except ValueError:
@@ -108,21 +108,21 @@ def _ended(exit_code: int) -> str:
 
 
 def last_error_line(lines: Sequence[str]) -> str:
-    """The last line that looks like an error's own sentence; a rank that was killed said nothing."""
+    """Return the last Python or trainer error in the log lines, else the last C++ error, else an empty string."""
     found = (line for line in reversed(lines) if _ERROR.match(line) or _TRAINER.match(line))
     thrown = (line for line in reversed(lines) if _TERMINATED.match(line))
     return _TRAINER.sub("", next(found, "")).strip() or _TERMINATED.sub("", next(thrown, "")).strip()
 
 
 def _own_error(said: Sequence[str]) -> str:
-    """What the rank ended with, or else the end of its last traceback; where it has none, any error that it spoke of last."""
+    """Return the error that ended a rank: one on its final log line, else its last traceback, else any recent error."""
     own = _without_asides(said)[-LAST_LINES:]
     last = last_error_line(own[-1:]) if own[-1:] == said[-1:] else ""
     return last or _raised(own) or last_error_line(said[-LAST_LINES:])
 
 
 def _raised(lines: Sequence[str]) -> str:
-    """The end of the last traceback, or of the trainer's own words: no error that was only told of."""
+    """Return the last traceback's exception or the trainer's fatal error, ignoring errors that were merely logged."""
     ends = (
         line
         for before, line in pairwise(["", *lines])
@@ -147,5 +147,5 @@ def _without_asides(lines: Sequence[str]) -> list[str]:
 
 
 def without_numbers(text: str) -> str:
-    """Steps, addresses and times differ from one failure to its repetition."""
+    """Mask steps, addresses and times in an error message, so that repetitions of the same failure compare equal."""
     return _NUMBER.sub("#", text)[:CAUSE_CHARACTERS]

@@ -1,8 +1,7 @@
-"""The agent's side of the fork server: start it, know how it is, have a rank forked. Used by `launch` and
-`local_ranks`.
+"""The agent's client for the fork server.
 
-A process that has imported torch, DeepSpeed and transformers once saves each later rank those seconds. It is never
-needed: what it can not do, or is not there to do, is done by exec.
+Forking ranks from a process that has already imported torch, DeepSpeed and transformers saves seconds on each restart.
+It is only an optimization: whenever forking is not possible, ranks are started by exec.
 """
 
 import asyncio
@@ -27,7 +26,7 @@ from .script_imports import Preload, find_preload
 logger = logging.getLogger(__name__)
 
 IMPORT_SECONDS = 300.0
-"""What takes longer has got stuck, and is given up: ranks that are started by exec get stuck under the watchdog's eyes."""
+"""The fork server is killed if its imports take longer. Ranks then start by exec, where the watchdog detects a hang."""
 ANSWER_SECONDS = 5.0
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1")
 """Keeps the built-in trainer's imports from starting threads. A custom script's imports see the real values."""
@@ -45,13 +44,13 @@ class State(enum.StrEnum):
     ENDED = "ended"
 
 
-class CannotFork(Exception):
-    """Says why; the rank is to be started by exec."""
+class CannotForkError(Exception):
+    """The rank cannot be forked and must be started by exec. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Program:
-    """What a Python runs: a module or a script."""
+    """The module or script that a Python command runs, with its arguments."""
 
     module: str
     script: str
@@ -59,7 +58,7 @@ class Program:
 
 
 def program(command: Sequence[str], path: str) -> Program | None:
-    """Of a command that this very Python would run; None for any other."""
+    """Parse a command that runs a module or script with the agent's own interpreter. Returns None for any other command."""
     found = shutil.which(command[0], path=path)
     ours = Path(sys.executable)
     if found is None or Path(found).parent.absolute() != ours.parent.absolute() or not ours.samefile(found):
@@ -69,7 +68,7 @@ def program(command: Sequence[str], path: str) -> Program | None:
         rest.pop(0)
     if len(rest) > 1 and rest[0] == "-m":
         return Program(rest[1], "", tuple(rest[2:]))
-    if rest and not rest[0].startswith("-") and os.path.isfile(rest[0]):  # noqa: PTH113 - which raises where it may not look
+    if rest and not rest[0].startswith("-") and os.path.isfile(rest[0]):  # noqa: PTH113 - Path may raise PermissionError
         return Program("", rest[0], tuple(rest[1:]))
     return None
 
@@ -88,7 +87,7 @@ def _parse_thread_count(environ: Mapping[str, str]) -> int:
 
 
 class ForkServer:
-    """One process, which imports from the start on. An ended one is not started again: make another."""
+    """A handle to one fork server process, which starts importing immediately and cannot be restarted."""
 
     def __init__(self, modules: Sequence[str], environ: Mapping[str, str], now: float) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -101,7 +100,7 @@ class ForkServer:
                 pass_fds=(theirs.fileno(),),
                 start_new_session=True,
             )
-        process.returncode = 0  # reaped where all children are
+        process.returncode = 0  # the agent reaps all children centrally
         self.pid: int | None = process.pid
         self._modules = tuple(modules)
         self._environ = dict(environ)
@@ -112,7 +111,7 @@ class ForkServer:
         self._watching: asyncio.AbstractEventLoop | None = None
 
     def watch(self, loop: asyncio.AbstractEventLoop, told: Callable[[], None]) -> None:
-        """`told` is called there when it has said something, or has ended."""
+        """Call `on_change` on the event loop when the fork server becomes ready or exits."""
 
         def read() -> None:
             self._read()
@@ -123,13 +122,13 @@ class ForkServer:
             loop.add_reader(self._channel, read)
 
     def is_importing(self, now: float) -> bool:
-        """Ranks wait for it: they would import the same."""
+        """Return whether the fork server is still importing modules. It is killed if the import timeout has expired."""
         if self.state is State.IMPORTING and now > self._deadline:
-            self._end(f"its imports take longer than {IMPORT_SECONDS:.0f} s")
+            self._end(f"its imports took longer than {IMPORT_SECONDS:.0f} s")
         return self.state is State.IMPORTING
 
     def _read(self) -> None:
-        """What it says unasked: that it is ready; or that it has ended."""
+        """Check without blocking whether the fork server has become ready or has exited."""
         if self._channel is None:
             return
         try:
@@ -142,20 +141,23 @@ class ForkServer:
         if message:
             self.state, self.was_ready = State.READY, True
         else:
-            self._end("its process ended")
+            self._end("its process exited")
 
     def fork(
         self, name: str, command: Sequence[str], environ: Mapping[str, str], output: int, listener: int | None
     ) -> int:
-        """The process id of a rank, a child of the agent. `output` is the descriptor for what it writes."""
+        """Fork a rank as a child of the agent and return its PID. Raises CannotForkError if exec must be used instead.
+
+        `output_fd` becomes the rank's stdout and stderr. `listener_fd` is the rendezvous socket for rank 0.
+        """
         target = program(command, environ.get("PATH", os.defpath))
         if target is None:
-            raise CannotFork(f"{command[0]} runs another program than this Python")
+            raise CannotForkError(f"{command[0]} does not run a module or script with the agent's Python")
         if self.state is not State.READY or self._channel is None:
-            raise CannotFork(f"the fork server is {self.state}")
+            raise CannotForkError(f"the fork server is not ready (state: {self.state})")
         if target.script and find_preload(Path(target.script), environ).names != self._modules:
             self._end("the script's imports have changed")
-            raise CannotFork("the script's imports have changed")
+            raise CannotForkError("the script's imports have changed")
         fork = Fork(
             name=name,
             module=target.module,
@@ -174,26 +176,26 @@ class ForkServer:
             if answer:
                 forked = msgspec.json.decode(answer, type=Forked)
                 if forked.refused:
-                    raise CannotFork(forked.refused)
+                    raise CannotForkError(forked.refused)
                 os.write(leave_giver, b".")
                 return forked.pid
-            self._end("its process ended")
-        except OSError as error:  # a timeout is one
-            self._end(f"no answer: {error}")
+            self._end("its process exited")
+        except OSError as error:  # includes timeouts
+            self._end(f"no response: {error}")
         finally:
             os.close(leave)
             os.close(leave_giver)
-        raise CannotFork("the fork server did not answer")
+        raise CannotForkError("the fork server did not respond")
 
     def reaped(self) -> None:
-        """Its process is gone, and its number may be another's."""
+        """Record that the fork server has been reaped. Its PID may be reused and must not be signaled again."""
         if self.state is not State.ENDED:
-            self._end("its process ended")
+            self._end("its process exited")
         self.pid = None
 
     def _end(self, why: str) -> None:
-        """Whatever it is doing, nobody asks it any more: a late fork would be a second rank."""
-        logger.warning("the fork server is given up (%s): ranks are started by exec", why)
+        """Kill the fork server and close its socket, so that a delayed fork cannot create a duplicate rank."""
+        logger.warning("stopped using the fork server (%s); ranks are started by exec", why)
         self.state = State.ENDED
         if self.pid is not None:
             with suppress(ProcessLookupError):

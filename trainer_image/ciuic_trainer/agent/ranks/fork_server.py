@@ -1,8 +1,8 @@
 """A process that imports slow packages once and forks ranks on request. See decision 0010.
 
-Its arguments are the descriptor of a SOCK_SEQPACKET socket and the dotted names to preload. Each `Fork` request carries two or
+Its arguments are the descriptor of a SOCK_SEQPACKET socket and the dotted names to preload. Each `ForkRequest` carries two or
 three descriptors: the rank's output, a pipe on which the agent permits the rank to start, and rank 0's rendezvous listener.
-The reply is `Forked`. If a forked rank could differ from a new process, the server refuses and the agent uses exec.
+If a forked rank could differ from a new process, the server refuses and the agent uses exec.
 """
 
 import atexit
@@ -34,9 +34,9 @@ OWN_FRAMES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bo
 
 class Fork(msgspec.Struct, frozen=True, kw_only=True):
     name: str
-    """What the process is called in `ps` and `top`, 15 bytes at most."""
+    """The process name shown by `ps` and `top`, at most 15 bytes."""
     module: str = ""
-    """Run as `python -m` does; empty for a script."""
+    """The module to run as with `python -m`, or an empty string for a script."""
     script: str = ""
     arguments: tuple[str, ...] = ()
     command: tuple[str, ...]
@@ -48,28 +48,28 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Forked(msgspec.Struct, frozen=True, kw_only=True):
-    """Also said once without anything, when the modules are imported."""
+    """The fork server's reply to a request. An empty reply is also sent once to signal that the imports have finished."""
 
     pid: int = 0
     refused: str = ""
-    """Why it was not forked."""
+    """The reason why the rank was not forked, or an empty string on success."""
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
     channel = socket.socket(fileno=int(arguments[0]))
     _name("fork-server")
-    gc.disable()  # an import makes a million objects and no garbage: looking for it takes a fifth of the time
+    gc.disable()  # imports create little garbage, but collection would take a fifth of their time
     inputs = ImportInputs()
     with inputs.record():
         import_error = _preload(arguments[1:])
     _stop_thread_pools()
-    gc.freeze()  # what is there now is never collected: the pages stay shared with the ranks
+    gc.freeze()  # the collector never touches frozen objects, so their pages stay shared with the ranks
     gc.enable()
     channel.send(msgspec.json.encode(Forked()))
     while True:
         message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, 3)
         if not message:
-            os._exit(0)  # the agent has ended; letting go of what is frozen would take longer and say more
+            os._exit(0)  # the agent has exited; skip the slow and noisy interpreter shutdown
         fork = msgspec.json.decode(message, type=Fork)
         refusal = import_error or _obstacle()
         if fork.script and not refusal:
@@ -115,7 +115,8 @@ def _find_import_directory(fork: Fork) -> str:
 
 
 def _obstacle() -> str:
-    tasks = len(os.listdir("/proc/self/task"))  # noqa: PTH208 - names alone
+    """Return why forking this process is unsafe, or an empty string if it is safe."""
+    tasks = len(os.listdir("/proc/self/task"))  # noqa: PTH208 - only the names are needed
     if tasks != 1:
         return f"the fork server has {tasks} threads"
     torch = sys.modules.get("torch")
@@ -125,9 +126,9 @@ def _obstacle() -> str:
 
 
 def _forked_twice(name: str) -> int:
-    """The process id of a grandchild, whose parent has ended: it is the agent's child, who reaps it. 0 in itself.
+    """Fork twice, so that the new process is reparented to the agent. Returns its PID, or 0 in the new process.
 
-    It has its name, and the process group by which it is asked to stop, before anybody is told of it.
+    Its name and process group are set before the PID is returned, so it can be signaled immediately.
     """
     reader, writer = os.pipe()
     child = os.fork()
@@ -148,11 +149,11 @@ def _forked_twice(name: str) -> int:
 
 
 def _become(fork: Fork, output: int, leave: int, listener: int | None = None) -> NoReturn:
-    """The rank: a process as exec would have made it, but with its modules."""
+    """Wait for the agent's permission, set up the forked process as exec would have, and run the rank's program."""
     if not os.read(leave, 1):
         os._exit(0)
     os.close(leave)
-    with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - a descriptor is what is wanted
+    with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - only the descriptor is needed
         os.dup2(nothing.fileno(), 0)
     os.dup2(output, 1)
     os.dup2(output, 2)
@@ -166,7 +167,7 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
     if listener is not None:
         os.environ[rank_env.RENDEZVOUS_FD] = str(listener)
     _reseed_generators()
-    # At its end what was frozen is let go as after exec: bindings complain of what is not, on dozens of lines.
+    # Frozen objects must be freed at exit, or native bindings print dozens of leak warnings.
     atexit.register(gc.unfreeze)
     ptrace.allow_tracing()
     flight_recorder.start_dump_server(os.environ)
@@ -185,7 +186,7 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
             _run(fork.script)
     except SystemExit:
         raise
-    except BaseException as error:  # noqa: BLE001 - said as python says it
+    except BaseException as error:  # noqa: BLE001 - print it as the interpreter would
         trace = _below_ours(error.__traceback__)
         sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
@@ -193,8 +194,8 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
 
 
 def _run(script: str) -> None:
-    """As python does it: its module stays. Threads and exit handlers outlive the last line, and may pickle what it defines."""
-    script = os.path.abspath(script)  # noqa: PTH100 - it may change its folder
+    """Run a script as `__main__` and keep the module, because threads and exit handlers may still pickle its classes."""
+    script = os.path.abspath(script)  # noqa: PTH100 - the script may change the working directory
     main = types.ModuleType("__main__")
     main.__loader__ = SourceFileLoader("__main__", script)
     main.__dict__.update(__file__=script, __builtins__=builtins, __cached__=None, __annotations__={})

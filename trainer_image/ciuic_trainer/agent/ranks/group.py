@@ -1,4 +1,4 @@
-"""The ranks of this pod in one attempt: how they are started and what is seen of them. Used by `runtime`."""
+"""The group of ranks that this pod runs in the current attempt."""
 
 import asyncio
 import logging
@@ -38,6 +38,8 @@ class Subject:
 
 
 class LocalRanks:
+    """Starts this pod's ranks and tracks their progress, warnings and failures."""
+
     def __init__(
         self,
         launch: Launch,
@@ -45,8 +47,11 @@ class LocalRanks:
         told: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
-        """`told` is called, on the loop, when the fork server has said something; `wake`, from any thread, when a rank has
-        said something that the job's log rules are about, and when a rank's output has ended."""
+        """Create an empty group of ranks.
+
+        `on_change` is called on the event loop when the fork server's state changes. `wake` is called from any thread
+        when a log rule matches or a rank's output ends.
+        """
         self._launch = launch
         self._told = told
         self._wake = wake
@@ -56,15 +61,15 @@ class LocalRanks:
         self._pace = Pace(0)
         self._start = Start.LOADS
         self._memory = cgroup_memory.MemoryStats()
-        """As it was when the ranks were started."""
+        """The cgroup memory counters from when the ranks started, used to detect later OOM kills."""
         self.log = LogWatch(time.monotonic, wake)
         self.remarks: dict[str, RankWarning] = {}
-        """The newest of each reason."""
+        """The latest warning from the ranks for each reason."""
         self.rollback: Rollback | None = None
         self.processes = Ranks()
 
     def begin(self) -> None:
-        """Room for another attempt; the processes of the one before have ended."""
+        """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
         self.processes = Ranks()
         self._readers = {}
         self.remarks, self.rollback = {}, None
@@ -72,7 +77,7 @@ class LocalRanks:
         self.prefork()
 
     def prefork(self) -> None:
-        """A process to fork ranks from, unless there is one or none is worth it. One that failed early is not tried again."""
+        """Start a fork server if one is useful and none is running. One that failed during its imports is not retried."""
         server = self._fork_server
         if server is None or (server.state is fork_client.State.ENDED and server.was_ready):
             server = self._fork_server = self._launch.fork_server()
@@ -84,7 +89,7 @@ class LocalRanks:
         return self._fork_server is not None and self._fork_server.is_importing(now)
 
     def start(self, directive: Directive) -> int:
-        """How many were started. Raises OSError, before the first of them lives, when their files can not be written."""
+        """Start the local ranks and return their number. Raises OSError before starting any if their files are unwritable."""
         starts = self._launch.ranks(directive)
         self._attempt = directive.attempt
         self._memory = cgroup_memory.read_memory_stats()
@@ -99,12 +104,11 @@ class LocalRanks:
         self._launch.leave_listener()
         return len(starts)
 
-    # --- what is seen of them -------------------------------------------------------------------------------------
-
     def hear(self, message: messages.RankWarning | messages.RollbackRequested) -> None:
+        """Log a rank's warning or rollback request and store it for the next report."""
         if isinstance(message, messages.RollbackRequested):
             logger.warning(
-                "rank %s asks to go back to step %s: %s",
+                "rank %s requested a rollback to step %s: %s",
                 message.rank,
                 message.rollback.to_step,
                 message.rollback.message,
@@ -120,7 +124,7 @@ class LocalRanks:
         return rank_states(self.processes.members, self._readers, now)
 
     def start_so_far(self) -> Start:
-        """No rank goes back in it, though each reads data again and again."""
+        """Return the furthest startup stage that all local ranks have reached. Loading later batches does not reset it."""
         if self._start is not Start.TRAINS:
             self._start = max(self._start, start_of(self._readers.values(), self._pace.restored_step))
         return self._start
@@ -132,7 +136,7 @@ class LocalRanks:
         return phase_times(reader.read_phase_durations() for reader in self._readers.values())
 
     def metrics(self, now: float) -> Metrics | None:
-        """Of rank 0, where it is here."""
+        """Return the training metrics of rank 0, or None if it runs in another pod or has not completed a step."""
         first = self._readers.get(0)
         return self._pace.metrics(first.read(), now) if first is not None else None
 
@@ -143,7 +147,7 @@ class LocalRanks:
         return rank_failure(list(self.processes.members.values()), now, oom_kill)
 
     def subjects(self) -> list[Subject]:
-        """As evidence needs them."""
+        """Return the current state of each local rank for diagnostics."""
         return [
             Subject(
                 rank=rank.rank,

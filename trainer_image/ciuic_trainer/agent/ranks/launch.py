@@ -1,4 +1,4 @@
-"""What the ranks of an attempt are started with: command, environment, files. Used by `runtime`."""
+"""The commands, environment variables and files with which ranks are started."""
 
 import json
 import logging
@@ -28,12 +28,12 @@ from .script_imports import Preload
 log = logging.getLogger(__name__)
 
 CREDENTIALS = frozenset({STORE_KEYS_ENV, *STORE_KEYS})
-"""Of the checkpoint store. A job without one keeps its own."""
+"""The S3 credential variables, which are hidden from the ranks if the job has a checkpoint store."""
 PORTS = range(20000, 30000)
-"""Below what Linux gives to outgoing connections (32768) and to NodePorts (30000)."""
+"""Rendezvous ports are chosen below the NodePort range (from 30000) and Linux's ephemeral range (from 32768)."""
 TRIED_PORTS = 100
 MOST_RANKS = 65535
-"""That may wait for the first one; the kernel has a limit of its own."""
+"""The listen backlog for ranks that connect before rank 0 is ready. The kernel may lower it."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,8 @@ class RankStart:
 
 
 class Launch:
+    """Prepares the directories, environment, rendezvous socket and fork server for this pod's ranks."""
+
     def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory: Path, scratch: Path) -> None:
         self._config = config
         self._environ = environ
@@ -60,7 +62,7 @@ class Launch:
 
     @property
     def address(self) -> str:
-        """At which other pods reach this one."""
+        """The IP address at which other pods reach this pod."""
         return self._environ.get("CIUIC_POD_IP") or "127.0.0.1"
 
     @property
@@ -68,15 +70,15 @@ class Launch:
         return self._config.nodes * self._config.ranks_per_node
 
     def tiers(self, slot: int) -> dict[int, MemoryTier]:
-        """The memory tier of each rank of the slot."""
+        """Return the memory tier of each rank in the slot, keyed by global rank."""
         return {
             number: MemoryTier(self._memory / f"rank-{number:05d}", number, self.world_size)
             for number in self._numbers(slot)
         }
 
     def copies(self, slot: int) -> dict[int, MemoryTier]:
-        """The same of another slot, of whose shards this pod keeps copies: one that is whole, and one that comes."""
-        folder = self._memory / "neighbour"
+        """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
+        folder = self._memory / "replicas"
         return {
             number: MemoryTier(folder / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
             for number in self._numbers(slot)
@@ -87,11 +89,10 @@ class Launch:
         return range(first, first + self._config.ranks_per_node)
 
     def rendezvous(self) -> str:
-        """Address of this pod and a port where ranks meet, should it be slot 0.
+        """Choose a free rendezvous port and return `host:port`. It is used if this pod is slot 0.
 
-        For the trainer's it listens from now on: torch looks again only half a second later, or a whole one, where nobody does,
-        and some rank is always there before the first. A script listens itself. Not at a port that the system may give to an
-        outgoing connection before that.
+        For the built-in trainer the socket stays open, because PyTorch waits up to a second before retrying a refused
+        connection. A custom script binds the port itself. Raises OSError if no free port is found.
         """
         self.leave_listener()
         family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
@@ -108,22 +109,22 @@ class Launch:
             else:
                 listener.close()
             return f"{self.address}:{port}"
-        raise OSError(f"of {TRIED_PORTS} ports between {PORTS[0]} and {PORTS[-1]} none is free")
+        raise OSError(f"no free rendezvous port: tried {TRIED_PORTS} ports between {PORTS[0]} and {PORTS[-1]}")
 
     def listener_at(self, rendezvous: str) -> int | None:
-        """The descriptor of what listens there. An earlier life of this agent may have chosen another port."""
+        """Return the rendezvous socket's descriptor, or None if it is closed or, after an agent restart, on another port."""
         if self._listener is None or not rendezvous.endswith(f":{self._listener.getsockname()[1]}"):
             return None
         return self._listener.fileno()
 
     def leave_listener(self) -> None:
-        """To rank 0, or to nobody."""
+        """Close the agent's copy of the rendezvous socket. Rank 0 keeps any copy that it has inherited."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
 
     def ranks(self, directive: Directive) -> list[RankStart]:
-        """Writes the files that ranks read, and says how to start them."""
+        """Write the files that the ranks read, and return the command and environment of each local rank."""
         folder = self.folder(directive.attempt)
         folder.mkdir(parents=True, exist_ok=True)
         training = None
@@ -140,7 +141,7 @@ class Launch:
             record = folder / f"progress-{number:05d}"
             progress.create(record)
             if training is not None:
-                progress.ProgressWriter(record, directive.attempt)  # so that one stuck in its imports stands still
+                progress.ProgressWriter(record, directive.attempt)  # makes a hang during imports count as a stall
             rank = RankEnv(
                 rank=number,
                 world_size=self.world_size,
@@ -175,7 +176,7 @@ class Launch:
         return starts
 
     def collectives_file(self, attempt: int, rank: int) -> Path:
-        """What the rank answers into when it is asked which collectives it has called."""
+        """Return the path to which a rank dumps its recent collective operations on request."""
         return self.folder(attempt) / f"collectives-{rank:05d}"
 
     def data_folder(self, attempt: int) -> Path:
@@ -188,14 +189,14 @@ class Launch:
         return self._config.command or (sys.executable, "-u", "-m", "ciuic_trainer.train")
 
     def fork_server(self) -> ForkServer | None:
-        """One that has begun to import; None: ranks are started by exec."""
+        """Start a fork server, or return None if ranks must be started by exec."""
         if not self._config.prefork:
             return None
         if self._config.command:
             return self._start_script_fork_server()
         modules = list(TRAINER_MODULES)
         if (self._config.training or {}).get("precision") == "fp8":
-            modules.append("torchao.float8")  # which the trainer's `preload` leaves out
+            modules.append("torchao.float8")  # `warm_imports` omits it
         return ForkServer(modules, self.environ() | ONE_THREAD, time.monotonic())
 
     def _start_script_fork_server(self) -> ForkServer | None:
@@ -210,15 +211,18 @@ class Launch:
         return None
 
     def _own_interface(self) -> str | None:
-        """Which has the pod's address. Gloo would take what the host's name stands for, and in the network of a node that is often
-        the node itself, 127.0.1.1."""
+        """Return the network interface with the pod's IP address.
+
+        Gloo would otherwise resolve the host name, which often gives 127.0.1.1 with host networking.
+        """
         interfaces: Mapping[str, list[Any]] = psutil.net_if_addrs()
-        return next(
-            (name for name, found in interfaces.items() if self.address in [one.address for one in found]), None
-        )
+        for name, addresses in interfaces.items():
+            if any(entry.address == self.address for entry in addresses):
+                return name
+        return None
 
     def environ(self) -> dict[str, str]:
-        """The container's environment without what is the agent's own; what the user has set there wins."""
+        """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults added."""
         base = {
             name: value
             for name, value in self._environ.items()
@@ -235,8 +239,8 @@ class Launch:
         base.setdefault("OMP_NUM_THREADS", str(max(1, count_usable_cpus() // self._config.ranks_per_node)))
         base.setdefault("DS_ACCELERATOR", vendor.device)
         base.setdefault("PYTHONUNBUFFERED", "1")
-        base.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # asking whether there is a GPU opens no context on it
+        base.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # keeps torch.cuda.is_available() from initializing CUDA
         if not self._config.command and "PYTORCH_ALLOC_CONF" not in base:
-            # Else the allocator empties its cache in every step where memory is nearly full, and all ranks wait.
+            # Otherwise the allocator flushes its cache in every step when memory is nearly full, which delays all ranks.
             base.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
         return base

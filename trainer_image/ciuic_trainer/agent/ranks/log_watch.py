@@ -1,6 +1,4 @@
-"""Looks for the patterns of the job's log rules in the ranks' lines. Lines come from the threads that relay them, all else
-from the loop of `runtime`.
-"""
+"""Matching of the ranks' output against the job's log rules."""
 
 import logging
 import threading
@@ -22,8 +20,9 @@ QUOTED_CHARACTERS = 240
 
 @dataclass(frozen=True)
 class _Seen:
+    """The match history of one log rule. Times are in monotonic seconds."""
+
     since: float
-    """All times are of the monotonic clock."""
     last: float | None = None
     first: float = 0.0
     rank: int = 0
@@ -40,8 +39,10 @@ class _Search:
 
 
 class LogWatch:
+    """Tracks when each log rule has matched. Lines may be submitted from any thread."""
+
     def __init__(self, clock: Callable[[], float], told: Callable[[], None]) -> None:
-        """`told` is called, from any thread, when a rule has its first line or its last."""
+        """Create the watcher. `on_change` is called from any thread when a rule's pattern or stop pattern first matches."""
         self._clock = clock
         self._told = told
         self._lock = threading.Lock()
@@ -50,7 +51,7 @@ class LogWatch:
         self._seen: dict[str, _Seen] = {}
 
     def look_for(self, asked: tuple[LogPattern, ...]) -> None:
-        """A pattern that is new, or has changed, starts from nothing."""
+        """Replace the log patterns. Only unchanged patterns keep their match history."""
         if asked == self._asked:
             return
         searches = tuple(search for one in asked if (search := self._compiled(one)) is not None)
@@ -63,13 +64,17 @@ class LogWatch:
             }
 
     def begin(self) -> None:
-        """Ranks of another attempt are started."""
+        """Clear the match history of all log rules for a new attempt."""
         now = self._clock()
         with self._lock:
             self._seen = {name: _Seen(since=now) for name in self._seen}
 
     def hear(self, rank: int, line: str, whole: bool) -> None:
-        """Of a line that is not whole, what is waited for has come; what is a fault, or an end, may yet be something else."""
+        """Match one line of a rank's output against all log rules.
+
+        An incomplete line can satisfy a rule that expects output. Error and stop patterns need a complete line, because
+        the rest of it could change the result.
+        """
         full_line, line = line, line[:LINE_CHARACTERS]
         for search in self._searches:
             if not whole and not search.asked.report_absence:
@@ -99,6 +104,7 @@ class LogWatch:
                 self._told()
 
     def seen(self) -> tuple[LogObservation, ...]:
+        """Return the state of each log rule that has matched or that expects output."""
         now = self._clock()
         with self._lock:
             waits = {one.name for one in self._asked if one.report_absence}
@@ -120,7 +126,7 @@ class LogWatch:
         )
 
     def matched(self) -> Sequence[tuple[str, bool]]:
-        """The rules that have a line, and whether they wait no more: what is told at once when it changes."""
+        """Return (name, stopped) for each log rule whose pattern or stop pattern has matched."""
         with self._lock:
             return sorted(
                 (name, one.stopped) for name, one in self._seen.items() if one.last is not None or one.stopped
@@ -130,5 +136,5 @@ class LogWatch:
         try:
             return _Search(asked, compile_pattern(asked.pattern), compile_pattern(asked.stop) if asked.stop else None)
         except ValueError as error:
-            logger.warning("log rule %s is not followed: %s", asked.name, error)
+            logger.warning("ignoring invalid log rule %s: %s", asked.name, error)
             return None

@@ -1,7 +1,7 @@
-"""The pipe that a rank prints into. Used by `processes`.
+"""Reading of the pipe that carries a rank's stdout and stderr.
 
-The last lines of a rank say why it ended, and its end is told together with them, however slowly they are read. The end of the
-pipe may never come: a process that the rank left behind can hold it open, and print on for ever.
+A rank's exit is reported only after its last lines have been read, because they explain it. Progress is tracked in bytes,
+since an orphaned child process can keep the pipe from ever reaching EOF.
 """
 
 import fcntl
@@ -17,31 +17,31 @@ from contextlib import suppress
 from ciuic_trainer.system.redaction import split_outside_secrets
 
 LINE_BYTES = 8192
-"""What is longer may come in pieces."""
+"""Output lines longer than this may be split."""
 LOOKAHEAD_BYTES = 4096
 """This much of an overlong line is held back, because it may end with the first part of a secret."""
 
 
 class RankOutput:
-    """Read by one thread, while another asks how far that is."""
+    """A rank's output pipe. One thread reads it, and other threads can query how much has been processed."""
 
     def __init__(self, descriptor: int) -> None:
-        os.set_blocking(descriptor, False)  # a curious person in the pod may read it, too, and be quicker
+        os.set_blocking(descriptor, False)  # another reader, such as a debugging user, may drain the pipe first
         self._descriptor = descriptor
         self._lock = threading.Lock()
-        """No byte is on its way from the pipe into the count while it is held."""
+        """Makes reading from the pipe and updating the byte count atomic."""
         self._read = 0
         self._in_lines = 0
-        """Bytes of all lines that the reader is done with."""
+        """The number of bytes in the complete lines that have been processed."""
         self._looked_at = 0
-        """The same with the beginning of a line that has no end yet."""
+        """The number of bytes processed, including a trailing incomplete line."""
         self.read_at = time.monotonic()
-        """When it printed for the last time, with or without the end of a line."""
+        """The monotonic time of the rank's last output, even if that was an incomplete line."""
         self.ended = False
-        """Whether the end of the pipe has come, and all before it is told."""
+        """Whether the pipe has reached EOF and all output has been processed."""
 
     def lines(self, begun: Callable[[bytes], None] = lambda text: None) -> Iterator[bytes]:
-        """`begun` is given what there is of a line that has no end yet, as that of a progress bar."""
+        """Yield output lines until EOF. `on_partial_line` receives unterminated text, such as a progress bar."""
         rest = b""
         try:
             while chunk := self._next():
@@ -70,7 +70,7 @@ class RankOutput:
                 return chunk
 
     def printed(self) -> int:
-        """Bytes until now, whether they have been read or not."""
+        """Return the total number of bytes written to the pipe, including those not read yet."""
         with self._lock:
             if self.ended:
                 return self._read
@@ -78,7 +78,7 @@ class RankOutput:
             return self._read + int.from_bytes(waiting, sys.byteorder)
 
     def told(self, count: int) -> bool:
-        """Whether the reader is done with so many bytes. A line without an end counts when nothing follows it."""
+        """Return whether the first `size_bytes` of output are processed. An incomplete line counts if nothing follows it."""
         with self._lock:
             if self.ended or self._in_lines >= count:
                 return True
@@ -86,12 +86,12 @@ class RankOutput:
 
 
 def shown(line: bytes) -> str:
-    """As a terminal would in the end: a progress bar writes over itself, again and again, before a line of its own follows."""
+    """Return a line as a terminal would show it, dropping text that a progress bar overwrote with carriage returns."""
     return line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
 
 
 def _readable(descriptor: int, milliseconds: int | None) -> bool:
-    """Also at the end of the pipe."""
+    """Return whether the pipe has data or reaches EOF within the timeout. A timeout of None waits indefinitely."""
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     return bool(poll.poll(milliseconds))

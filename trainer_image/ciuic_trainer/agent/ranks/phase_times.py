@@ -1,4 +1,4 @@
-"""How long ranks stay in one place while all is well: what the planner measures a standstill against. Used by `local_ranks`."""
+"""Statistics of training phase durations, from which the operator derives its stall timeouts."""
 
 from collections.abc import Iterable, Mapping
 
@@ -6,11 +6,14 @@ from ciuic_api.wire.messages import PhaseTime
 from ciuic_trainer.ipc.progress import Phase
 
 Stays = Mapping[Phase, tuple[int, tuple[float, ...]]]
-"""Of one rank, as its progress record has them: how many, and the seconds of the newest."""
+"""For each phase of one rank, the number of completions and the most recent durations in seconds."""
 
 
 def phase_times(ranks: Iterable[Stays]) -> tuple[PhaseTime, ...]:
-    """Of the slowest rank, and counted by one: many ranks that start at the same moment have seen one start."""
+    """Return the highest p99 duration and sample count of any rank, for each phase.
+
+    Counts are not summed, because ranks run in lockstep and their samples are not independent.
+    """
     counts: dict[Phase, int] = {}
     slowest_seconds: dict[Phase, float] = {}
     for stays in ranks:
@@ -24,6 +27,6 @@ def phase_times(ranks: Iterable[Stays]) -> tuple[PhaseTime, ...]:
 
 
 def percentile(values: Iterable[float], share: float) -> float:
-    """The smallest value that at least `share` of all do not exceed."""
+    """Return the nearest-rank percentile: the smallest value that at least `fraction` of the values do not exceed."""
     ordered = sorted(values)
     return ordered[max(0, -(-len(ordered) * round(share * 100) // 100) - 1)]

@@ -1,8 +1,7 @@
-"""Ranks as processes: start, watch, end them with everything they left behind. Used by `local_ranks`.
+"""Starting, reaping and signaling the rank processes and their descendants.
 
-The agent is the pod's process 1 (and a subreaper where it is not), so whatever a rank leaves behind becomes its child:
-left over is every process whose parent chain ends at the agent. What `kubectl exec` starts is not: its chain ends
-outside the pod.
+The agent is PID 1 or a subreaper, so orphaned processes become its children and can always be found. Processes started
+by `kubectl exec` are left alone, because their parent is outside the pod.
 """
 
 import ctypes
@@ -22,7 +21,7 @@ from ciuic_trainer.agent.util.log import write_line
 from ciuic_trainer.ipc import rank_env
 from ciuic_trainer.system.redaction import redact
 
-from .fork_client import CannotFork, ForkServer
+from .fork_client import CannotForkError, ForkServer
 from .output import RankOutput, shown
 
 logger = logging.getLogger(__name__)
@@ -31,15 +30,14 @@ PR_SET_CHILD_SUBREAPER = 36
 PR_SET_THP_DISABLE = 41
 LINES_KEPT = 200
 OUTPUT_SECONDS = 0.3
-"""So long the end of a rank waits for the end of its output. A process that it left behind may pass its last lines on, or hold the
-pipe open for ever."""
+"""The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
 NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
-"""As shells say it."""
+"""The shell's conventional exit codes for a command that is not found or cannot be executed."""
 SCANS = 5
 STATE, PARENT, THREADS = 0, 1, 17
-"""Of the fields behind the name in /proc/PID/stat."""
+"""Indexes into the fields that follow the process name in /proc/PID/stat."""
 Heard = Callable[[int, str, bool], None]
-"""Is given a rank, what it printed, and whether that is a whole line, or a progress bar's as it is shown now."""
+"""A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
 SHELLS = frozenset({"sh", "bash", "dash", "busybox", "zsh"})
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -56,36 +54,38 @@ def become_subreaper() -> None:
 
 
 def disable_transparent_huge_pages() -> None:
-    """For this process and, by inheritance over fork and exec, for every rank."""
+    """Disable transparent huge pages for this process and for every rank that it starts."""
     prctl(PR_SET_THP_DISABLE, 1)
 
 
 @dataclass
 class Rank:
+    """The process of one rank, with its recent output and exit status."""
+
     rank: int
     pid: int | None
-    """None: it could not be started."""
+    """The process ID, or None if the rank could not be started."""
     lines: deque[str] = field(default_factory=lambda: deque(maxlen=LINES_KEPT))
     started_at: float = field(default_factory=time.monotonic)
     reaped_code: int | None = None
-    """The process has ended; its output may still be read."""
+    """The exit code, set as soon as the process is reaped. Some of its output may still be unread."""
     ended_at: float | None = None
-    """Of the monotonic clock."""
+    """The monotonic time at which the process was reaped."""
     exit_code: int | None = None
-    """The process has ended, and what it printed has been read: from here on the rank's end is told."""
+    """The exit code to report. It is set only after the rank's output has been read."""
     terminated: bool = False
     output: RankOutput | None = None
     last_byte: int = 0
-    """Of its output, known once it has ended: what comes after that is from a process that it left behind."""
+    """The number of bytes that the rank had written when it exited. Later output comes from orphaned children."""
 
     @property
     def printed_at(self) -> float:
-        """For the last time, or its start."""
+        """The monotonic time of the rank's last output, or of its start if it has printed nothing."""
         return self.output.read_at if self.output is not None else self.started_at
 
     @property
     def running_pid(self) -> int | None:
-        """Its process's id, which cannot be another's as long as it is not reaped."""
+        """The process ID, or None once the process has been reaped and its ID may be reused."""
         return self.pid if self.reaped_code is None else None
 
 
@@ -98,10 +98,10 @@ def start_rank(
     heard: Heard,
     output_ended: Callable[[], None],
 ) -> Rank:
-    """The one place where a rank comes to life. Its output goes to the agent's, each line with the rank before it.
+    """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
 
-    `heard`, with each line, and `output_ended` are called from another thread. A command that can not be started is a
-    rank that ended at once.
+    `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that has
+    already exited with code 126 or 127.
     """
     reader, writer = os.pipe()
     started = Rank(rank=rank, pid=None)
@@ -110,7 +110,7 @@ def start_rank(
     except (OSError, ValueError) as error:
         os.close(reader)
         started.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
-        line = f"{command[0]} can not be started: {error}"
+        line = f"{command[0]} cannot be started: {error}"
         started.lines.append(redact(line))
         write_line(f"[rank {rank}] {line}".encode(errors="replace"))
         return started
@@ -133,7 +133,7 @@ def _forked_or_executed(
     if fork_server is not None:
         try:
             return fork_server.fork(f"rank-{rank:05d}", command, environ, output, listener)
-        except CannotFork as error:
+        except CannotForkError as error:
             logger.info("rank %s is started by exec: %s", rank, error)
     process = subprocess.Popen(
         list(command),
@@ -144,7 +144,7 @@ def _forked_or_executed(
         stderr=subprocess.STDOUT,
         start_new_session=True,
     )
-    # Reaping is done in one place (`Ranks.reap`): the Popen object must not wait for the child itself.
+    # `RankProcesses.reap` reaps all children, so the Popen object must not wait for this one.
     process.returncode = 0
     return process.pid
 
@@ -165,9 +165,9 @@ class Ranks:
     """The processes of one attempt in this pod."""
 
     members: dict[int, Rank] = field(default_factory=dict)
-    """By rank."""
+    """The rank processes, keyed by global rank."""
     fork_server: ForkServer | None = None
-    """Below the agent too, but nothing that a rank left behind."""
+    """The fork server, which is a child of the agent but must not be killed with the ranks."""
 
     def start(
         self,
@@ -178,18 +178,18 @@ class Ranks:
         heard: Heard,
         output_ended: Callable[[], None],
     ) -> None:
-        """`listener`: a descriptor that the rank gets as well."""
+        """Start one rank. It inherits the rendezvous socket `listener_fd`, if one is given."""
         self.members[rank] = start_rank(rank, command, environ, self.fork_server, listener, heard, output_ended)
 
     def alive(self) -> int:
         return sum(rank.exit_code is None for rank in self.members.values())
 
     def ending(self) -> bool:
-        """The output of some rank that has ended is still being read."""
+        """Return whether the output of an exited rank is still being read."""
         return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.members.values())
 
     def reap(self, now: float) -> list[Rank]:
-        """Collect every child that has ended; ranks whose end can be told from now on are returned."""
+        """Reap all exited children, and return the ranks whose exit has just become ready to report."""
         by_pid = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
         while True:
             try:
@@ -206,29 +206,32 @@ class Ranks:
                 self.fork_server.reaped()
         ended = []
         due = [rank for rank in self.members.values() if rank.exit_code is None and rank.reaped_code is not None]
-        for rank in sorted(due, key=lambda rank: now if rank.ended_at is None else rank.ended_at):
-            rank.ended_at = now if rank.ended_at is None else rank.ended_at
+        for rank in due:
+            if rank.ended_at is None:  # the rank could not be started
+                rank.ended_at = now
+        for rank in sorted(due, key=lambda rank: rank.ended_at or 0.0):
+            assert rank.ended_at is not None
             held_open = now - rank.ended_at > OUTPUT_SECONDS
             if not (rank.output is None or rank.output.ended or (held_open and rank.output.told(rank.last_byte))):
-                break  # who ended after it did so because of it, mostly, and would be blamed
+                break  # report exits in order, or a rank that failed because of this one would be blamed
             rank.exit_code = rank.reaped_code
             ended.append(rank)
         return ended
 
     def left_over(self) -> list[int]:
-        """Processes below the agent that are not living ranks."""
+        """Return the PIDs of the agent's descendants, except running ranks and the fork server."""
         known = {rank.running_pid for rank in self.members.values()}
         if self.fork_server is not None:
             known.add(self.fork_server.pid)
         return [pid for pid in descendants(os.getpid()) if pid not in known]
 
     def living(self) -> list[int]:
-        """Processes of ranks, and all they left behind."""
+        """Return the PIDs of the running ranks and of all processes that ranks have started."""
         ranks = [pid for rank in self.members.values() if (pid := rank.running_pid) is not None]
         return [*ranks, *self.left_over()]
 
     def terminate(self) -> None:
-        """SIGTERM to each living rank and the programs in its process group, once: to many a second one means haste."""
+        """Send SIGTERM to each running rank only once, because many programs abort on a second signal."""
         for rank in self.members.values():
             if rank.running_pid is not None and not rank.terminated:
                 rank.terminated = True
@@ -236,7 +239,7 @@ class Ranks:
                     _signal(pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL to all ranks and all they left behind, whatever session they are in."""
+        """Send SIGKILL to all ranks and their descendants, including those in other sessions."""
         for rank in self.members.values():
             if rank.running_pid is not None:
                 _signal_group(rank.running_pid, signal.SIGKILL)
@@ -245,11 +248,12 @@ class Ranks:
 
 
 def programs(leader: int) -> list[int]:
-    """Of the leader's process group, those whom a request to end is for.
+    """Return the PIDs in a rank's process group that should receive SIGTERM.
 
-    Not what a program has started: a data loader raises an error when a worker or a download ends before it, and there would
-    be no last checkpoint. Nor a shell that waits for what it has started, unless it has a trap: it would end first, and take
-    the exit code with it. Nor who reads what a program prints while it saves, as `tee` does.
+    These are excluded, so that the rank can write its final checkpoint:
+    - Children of the training program. A data loader raises an error if its workers exit first.
+    - Wrapper shells without a SIGTERM trap. They would exit first and lose the program's exit code.
+    - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
     """
     parents, living = _scan()
     group = [pid for pid in living if _group(pid) == leader]
@@ -268,7 +272,7 @@ def programs(leader: int) -> list[int]:
 
 
 def _program(pid: int) -> str:
-    """What executes it: a script's `comm` is its own name."""
+    """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
     try:
         return Path("/proc", str(pid), "exe").readlink().name
     except OSError:
@@ -276,7 +280,7 @@ def _program(pid: int) -> str:
 
 
 def _has_trap(shell: int) -> bool:
-    """For this signal. With one for its exit alone, bash catches all that would end it, and ends."""
+    """Return whether a shell traps SIGTERM. With only an EXIT trap, bash catches all fatal signals, including SIGILL."""
     return _catches(shell, signal.SIGTERM) and not _catches(shell, signal.SIGILL)
 
 
@@ -315,7 +319,7 @@ def _signal(pid: int, number: int) -> None:
 
 
 def _quietly(kill: Callable[[], None]) -> None:
-    """It may have ended by itself in between, or belong to another user: then it remains, and that is reported."""
+    """Send a signal, ignoring processes that have exited or belong to another user. Survivors are reported later."""
     try:
         kill()
     except (ProcessLookupError, PermissionError):
@@ -323,7 +327,7 @@ def _quietly(kill: Callable[[], None]) -> None:
 
 
 def descendants(root: int) -> list[int]:
-    """Living processes whose parent chain ends at `root`. Not zombies, unless threads of theirs live."""
+    """Return the PIDs of the live descendants of `root`. A zombie counts only if it still has running threads."""
     for _ in range(SCANS):
         parents, living = _scan()
         found, torn = _below(root, parents, living)
@@ -333,7 +337,7 @@ def descendants(root: int) -> list[int]:
 
 
 def _scan() -> tuple[dict[int, int], set[int]]:
-    """The parent of each process, and which of them live."""
+    """Return the parent PID of every process, and the set of PIDs that are alive."""
     parents: dict[int, int] = {}
     living: set[int] = set()
     for name in os.listdir("/proc"):  # noqa: PTH208 - called often
@@ -344,14 +348,15 @@ def _scan() -> tuple[dict[int, int], set[int]]:
                 continue
             fields = text.rsplit(")", 1)[1].split()
             parents[int(name)] = int(fields[PARENT])
-            if fields[STATE] not in ("Z", "X") or int(fields[THREADS]) > 1:  # the state is that of its first thread
+            if fields[STATE] not in ("Z", "X") or int(fields[THREADS]) > 1:  # the state covers only the main thread
                 living.add(int(name))
     return parents, living
 
 
 def _below(root: int, parents: Mapping[int, int], living: set[int]) -> tuple[list[int], bool]:
-    """Whose chain ends at `root`; and whether some chain ends at a process that vanished while the others were read:
-    its children have another parent by now, perhaps `root`, and only another scan tells.
+    """Return the descendants of `root` in a scan of /proc, and whether the scan must be repeated.
+
+    If a parent exited during the scan, its children have been reparented, possibly to `root`.
     """
     found, torn = [], False
     for pid in living:

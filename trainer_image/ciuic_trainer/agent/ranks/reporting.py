@@ -1,4 +1,4 @@
-"""What a report says of ranks: phases and steps, the failure, the metrics of rank 0. Used by `local_ranks`."""
+"""Conversion of the ranks' progress records into the states, failures and metrics that the agent reports."""
 
 import enum
 import math
@@ -36,16 +36,16 @@ def rank_states(ranks: Mapping[int, Rank], readers: Mapping[int, ProgressReader]
 
 
 class Start(enum.IntEnum):
-    """How far ranks have come since they were started."""
+    """The stages that ranks pass through between process start and their first completed training step."""
 
     LOADS = 0
     COMPUTES = 1
     TRAINS = 2
-    """Each of them has completed a step."""
+    """Every local rank has completed a training step."""
 
 
 def start_of(readers: Iterable[ProgressReader], restored_step: int) -> Start:
-    """Of the rank that is the furthest behind. One that says nothing is waited for by nobody."""
+    """Return the startup stage of the slowest rank. Ranks that do not report progress are ignored."""
     seen = [found for reader in readers if (found := reader.read()) is not None and found.phase is not Phase.SCRIPT]
     if all(one.step > restored_step for one in seen):
         return Start.TRAINS
@@ -53,7 +53,7 @@ def start_of(readers: Iterable[ProgressReader], restored_step: int) -> Start:
 
 
 def rank_failure(ranks: Sequence[Rank], now: float, oom_kill: OomKill | None) -> AgentFailure | None:
-    """Of the rank that failed first: the others mostly fail because of it."""
+    """Describe the failure of the rank that exited first, which usually caused the others. Returns None if none failed."""
     dead = [rank for rank in ranks if rank.exit_code not in (None, 0, STOPPED_EXIT_CODE)]
     if not dead:
         return None
@@ -65,11 +65,11 @@ def rank_failure(ranks: Sequence[Rank], now: float, oom_kill: OomKill | None) ->
 
 @dataclass
 class Pace:
-    """Metrics from rank 0's record. None until a step beyond the restored one is completed."""
+    """Computes training metrics from rank 0's progress record, once the attempt has completed its first step."""
 
     restored_step: int
     _seen: list[tuple[float, int]] = field(default_factory=list)
-    """When which step was first seen."""
+    """The (monotonic time, step) pairs at which recent steps were first observed."""
 
     def metrics(self, seen: Progress | None, now: float) -> Metrics | None:
         if seen is None or seen.step <= self.restored_step:
@@ -90,4 +90,6 @@ class Pace:
 def _told(loss: float | None) -> Loss | None:
     if loss is None or math.isfinite(loss):
         return loss
-    return "nan" if math.isnan(loss) else "inf" if loss > 0 else "-inf"
+    if math.isnan(loss):
+        return "nan"
+    return "inf" if loss > 0 else "-inf"

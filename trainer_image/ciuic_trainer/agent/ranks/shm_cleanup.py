@@ -1,7 +1,6 @@
-"""What killed ranks leave in /dev/shm. Called by `runtime` between two attempts.
+"""Removal of the shared memory segments that killed ranks leave in /dev/shm.
 
-Who makes a block there mostly removes it at its end, or has a helper process that does. SIGKILL to all leaves it, and after some
-restarts in place the volume would be full.
+SIGKILL prevents the normal cleanup, so the volume would fill up after a few in-place restarts.
 """
 
 from collections.abc import Iterator
@@ -10,11 +9,11 @@ from pathlib import Path
 
 FOLDER = Path("/dev/shm")
 OF_RANKS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
-"""As Python, torch, NCCL and DeepSpeed name theirs."""
+"""The file name patterns of shared memory segments created by Python, PyTorch, NCCL and DeepSpeed."""
 
 
 def clear() -> None:
-    """Those that no process has open or mapped."""
+    """Delete the ranks' shared memory segments that no process has open or mapped."""
     found = [path for name in OF_RANKS for path in FOLDER.glob(name)]
     used = set(_used()) if found else set()
     for path in found:
@@ -26,7 +25,7 @@ def clear() -> None:
 def _used() -> Iterator[str]:
     for process in Path("/proc").iterdir():
         if process.name.isdecimal():
-            with suppress(OSError):  # it has ended, or is somebody else's
+            with suppress(OSError):  # the process has exited or belongs to another user
                 for line in (process / "maps").read_text(errors="replace").splitlines():
                     if f"{FOLDER}/" in line:
                         yield line[line.index(f"{FOLDER}/") :]

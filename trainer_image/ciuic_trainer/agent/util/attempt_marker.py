@@ -1,6 +1,6 @@
-"""The note in the memory tier of which attempt's ranks were started in this pod. It outlives the container.
+"""A file in the memory tier that records the last attempt started in this pod. It survives container restarts.
 
-Its page is taken before ranks fill the volume, and it is written in place: noting an attempt needs no room.
+The file is allocated at startup and overwritten in place, so that writing succeeds even when the volume is full.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""The pod's log: the agent's own sentences and the ranks' lines. Called from any thread; nothing that happens to the log may
-stop a rank, whose output would then have nobody to read it, nor the agent's loop.
+"""A thread-safe writer for the pod's log, which carries the agent's messages and the ranks' output.
 
-While containerd is restarted nobody reads what a container prints, and whoever writes into the full pipe waits: one thread does.
+Standard output can block, for example while containerd restarts. A dedicated thread does all writing, so that this stalls
+neither the ranks nor the agent's event loop.
 """
 
 import logging
@@ -14,10 +14,9 @@ from ciuic_trainer.system.redaction import redact_bytes
 
 HELD_LINES = 1000
 AT_ONCE = 50
-"""Lines of one write; then there is room for as many."""
+"""At most this many log lines are written to standard output in one call."""
 STUCK_SECONDS = 1.0
-"""A rank that prints more than the log takes is held up. When nothing is taken for so long the log is stuck: until it goes on lines
-are left out."""
+"""Rank output waits this long for space in the log queue. After that, lines are dropped until writing resumes."""
 
 
 @dataclass
@@ -29,7 +28,7 @@ class _Log:
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._held: list[bytes | _Gap] = []
-        """Until they are written."""
+        """The log lines, and markers for dropped lines, that are waiting to be written."""
         self._is_stuck = False
         self._writer: threading.Thread | None = None
 
@@ -65,8 +64,8 @@ class _Log:
             with self._changed:
                 self._changed.wait_for(lambda: self._held)
                 lines = [_written(one) for one in self._held[:AT_ONCE]]
-                self._held[: len(lines)] = lines  # a gap that is told grows no more
-            with suppress(OSError, ValueError):  # the reader of our output is gone, or its disk is full
+                self._held[: len(lines)] = lines  # freeze the count of any gap that is being written
+            with suppress(OSError, ValueError):  # the reader is gone or its disk is full
                 sys.stdout.buffer.write(b"\n".join(lines) + b"\n")
                 sys.stdout.buffer.flush()
             with self._changed:
@@ -82,11 +81,10 @@ def _written(one: bytes | _Gap) -> bytes:
 
 
 _LOG = _Log()
-"""There is one standard output, too."""
 
 
 def write_line(line: bytes) -> None:
-    """Of a rank."""
+    """Queue a line of rank output for the pod's log, blocking briefly if the queue is full."""
     _LOG.put(line, waits=True)
 
 
@@ -107,5 +105,5 @@ def configure_logging() -> None:
 
 
 def finish(seconds: float) -> None:
-    """Before the process ends: until all is written, or for so long."""
+    """Wait until all queued log lines have been written or the timeout expires."""
     _LOG.finish(seconds)

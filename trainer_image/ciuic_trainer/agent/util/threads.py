@@ -10,7 +10,10 @@ Result = TypeVar("Result")
 
 
 async def in_thread(threads: Executor, what: Callable[[], Result]) -> Result | Exception:
-    """Its result or what it raised: a task that ends by an exception that nobody awaits ends in silence."""
+    """Run a function in a worker thread and return its result or its exception.
+
+    The exception is returned instead of raised, because it would go unnoticed in a task that is never awaited.
+    """
     future = asyncio.get_running_loop().run_in_executor(threads, what)
     await asyncio.wait({future})
     error = future.exception()
