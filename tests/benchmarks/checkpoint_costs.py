@@ -30,9 +30,9 @@ from ciuic_api.wire.messages import Directive, Listener
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import Neighbours
-from ciuic_trainer.agent.peers.replicator import Copies
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
+from ciuic_trainer.agent.peers.replicator import Replicator
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, Reservation
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -127,17 +127,17 @@ def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: C
 def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
     """An agent's listener, and the memory that it gives away."""
     config = agent_config(nodes=WORLD, memory_peers=1)
-    launch = Launch(config, {}, folder / "memory", folder / "scratch")
+    launch = Launcher(config, {}, folder / "memory", folder / "scratch")
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    copies = Copies(config, launch)
-    copies.hear(Directive(attempt=1, run=False, slot=0, token=TOKEN))
-    server = Neighbours(tls.make(), "127.0.0.1", copies)
+    copies = Replicator(config, launch)
+    copies.apply_directive(Directive(attempt=1, run=False, slot=0, token=TOKEN))
+    server = PeerMonitor(tls.create_identity(), "127.0.0.1", copies)
     try:
         asyncio.run_coroutine_threadsafe(server.start(), loop).result()
         assert server.listener is not None
-        yield server.listener, launch.tiers(0)[0]
+        yield server.listener, launch.get_tiers(0)[0]
     finally:
         asyncio.run_coroutine_threadsafe(server.stop(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
@@ -163,12 +163,14 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
         with neighbour(job.folder / "neighbour") as (listener, kept):
-            pod_tier.fetch({0: kept}, checkpoint, run, lambda: True)
+            pod_tier.fetch_checkpoint({0: kept}, checkpoint, run, lambda: True)
             beside = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
                 for name, how in (("S3", None), ("neighbour", beside)):
                     tier = MemoryTier(job.folder / "fetched", 0, WORLD)
-                    taken[name].append(timed(partial(pod_tier.fetch, {0: tier}, checkpoint, run, lambda: True, how)))
+                    taken[name].append(
+                        timed(partial(pod_tier.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
+                    )
                     shutil.rmtree(job.folder / "fetched")
     finally:
         s3.stop()

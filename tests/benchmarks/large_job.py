@@ -29,7 +29,7 @@ from urllib3.exceptions import ProtocolError
 from ciuic_api import names
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive, Metrics, Report
-from ciuic_trainer.agent.operator_client import HubClient
+from ciuic_trainer.agent.operator_client import OperatorClient
 from localcluster import binaries, go_build, locking
 from localcluster.layout import Layout
 from tests.benchmarks.bench import kubectl
@@ -63,7 +63,7 @@ class PretendedAgent:
         environment = {one.name: one.value for one in pod.spec.containers[0].env}
         self._config = agent_config.decode(environment[agent_config.ENV])
         self._pod = pod.metadata.name
-        self._client = HubClient(self._config, token, self._report, self._hear)
+        self._client = OperatorClient(self._config, token, self._report, self._hear)
         self._fails = False
         self._sequence = 0
         self.directive = Directive(attempt=0, run=False, slot=0)
@@ -72,7 +72,7 @@ class PretendedAgent:
     def fail(self) -> None:
         """Its rank is killed."""
         self._fails = True
-        self._client.changed()
+        self._client.request_report()
 
     def _report(self) -> Report:
         slot, attempt = self.directive.slot, self.directive.attempt
@@ -88,7 +88,7 @@ class PretendedAgent:
     def _hear(self, directive: Directive) -> None:
         if (directive.attempt, directive.run) != (self.directive.attempt, self.directive.run):
             self._fails = False
-            self._client.changed()
+            self._client.request_report()
         self.directive = directive
 
 

@@ -33,7 +33,7 @@ from ciuic_operator.agent_server.server import Hub
 from ciuic_operator.core.model import World
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
-from ciuic_trainer.agent.operator_client import UNANSWERED_SECONDS, pause_seconds
+from ciuic_trainer.agent.operator_client import MAX_REPORT_DELAY_SECONDS, compute_report_interval
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import commit, machine
 from tests.support.kube_objects import pod_token
@@ -122,10 +122,10 @@ class PretendedAgent(asyncio.Protocol):
                 self.sequence += 1
                 self.sent_at = time.monotonic()
                 self.transport.write(frame(builders.trains(self.number % PODS), self.sequence))
-            pause = pause_seconds(self.answer_seconds)
+            pause = compute_report_interval(self.answer_seconds)
             await asyncio.sleep(pause)
             if self.sent_at:
-                await asyncio.sleep(messages.REPORT_INTERVAL_SECONDS + UNANSWERED_SECONDS - pause)
+                await asyncio.sleep(messages.REPORT_INTERVAL_SECONDS + MAX_REPORT_DELAY_SECONDS - pause)
 
     def fail(self) -> None:
         self.sequence += 1

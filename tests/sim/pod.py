@@ -35,7 +35,7 @@ from ciuic_api.wire.messages import (
 )
 from ciuic_api.wire.phases import Phase
 from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.supervisor import Facts, Local
+from ciuic_trainer.agent.supervisor import Facts, SupervisorState
 from tests.sim.uploader import Uploading, within
 from tests.support import builders
 
@@ -79,7 +79,7 @@ class Actor:
     uid: str
     slot: int
     incarnation: int
-    local: Local = field(default_factory=Local)
+    local: SupervisorState = field(default_factory=SupervisorState)
     directive: Directive | None = None
     ranks: Ranks | None = None
     leftovers: int = 0

@@ -25,7 +25,7 @@ from ciuic_operator.planner.lifecycle import startup, suspend
 from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import failure_policy, hang, lost_pod
 from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, Local
+from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from tests.sim.scenarios import begin, what_is_wrong
 
 SEEDS = 60
@@ -175,7 +175,9 @@ def neighbours_are_believed_alone(patch: Patch) -> None:
 
 
 def old_ranks_live_on(patch: Patch) -> None:
-    def broken(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+    def broken(
+        local: SupervisorState, directive: Directive, facts: Facts, now: float
+    ) -> tuple[SupervisorState, tuple[Effect, ...]]:
         local = replace(local, attempt=directive.attempt, state=AgentState.QUIESCED, since=now)
         return local, (Adopt(directive.attempt),)
 
@@ -183,8 +185,8 @@ def old_ranks_live_on(patch: Patch) -> None:
 
 
 def ranks_are_started_again_after_a_restart_of_the_agent(patch: Patch) -> None:
-    def broken(started: int, now: float) -> Local:
-        return Local(since=now)
+    def broken(started: int, now: float) -> SupervisorState:
+        return SupervisorState(since=now)
 
     patch.setattr(supervisor, "boot", broken)
 

@@ -11,7 +11,7 @@ import pytest
 
 from ciuic_api.wire.messages import decode_report, encode
 from ciuic_trainer import progress
-from ciuic_trainer.agent.ranks.reporting import Pace, rank_states
+from ciuic_trainer.agent.ranks.reporting import MetricsTracker, read_rank_states
 from ciuic_trainer.ipc import flight_recorder
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, create
 from ciuic_trainer.ipc.rank_env import ATTEMPT, PROGRESS_FILE
@@ -49,7 +49,7 @@ def test_a_loss_that_is_no_number_is_told_as_such(record: Path) -> None:
     progress.step(1, loss=math.nan)
     seen = ProgressReader(record).read()
     assert seen is not None
-    metrics = Pace(restored_step=0).metrics(replace(seen, eval_loss=-math.inf), 0.0)
+    metrics = MetricsTracker(restored_step=0).update(replace(seen, eval_loss=-math.inf), 0.0)
     heard = decode_report(encode(quiet(0, 1, metrics=metrics)))
     assert heard.metrics is not None and (heard.metrics.loss, heard.metrics.eval_loss) == ("nan", "-inf")
 
@@ -58,7 +58,7 @@ def test_a_script_that_tells_no_step_never_stands_still(record: Path) -> None:
     """It may only have its state kept, which tells when it copies."""
 
     def told() -> tuple[str, bool, bool]:
-        (rank,) = rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
+        (rank,) = read_rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
         return rank.phase, rank.stalled_seconds > 59.0, rank.no_output_seconds > 59.0
 
     running: Any = SimpleNamespace(exit_code=None, printed_at=time.monotonic())

@@ -62,7 +62,7 @@ async def test_ranks_that_end(hub: Hub, new_agent: NewAgent) -> None:
 
 
 def stands_at(pid: int, place: str) -> bool:
-    return place in str(stacks.read(pid))
+    return place in str(stacks.read_stacks(pid))
 
 
 async def test_ranks_that_stand_still(hub: Hub, new_agent: NewAgent) -> None:

@@ -13,9 +13,9 @@ from ciuic_api.wire.messages import Directive, Listener, Peer, Report
 from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import Neighbours as Listening
-from ciuic_trainer.agent.peers.replicator import Copies
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.peers.heartbeat import PeerMonitor as Listening
+from ciuic_trainer.agent.peers.replicator import Replicator
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
@@ -136,27 +136,29 @@ async def test_nobody_of_another_attempt_gets_a_shard(hub: Hub, new_agent: NewAg
 
 
 async def offered(
-    keeper: Copies, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
+    keeper: Replicator, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Again and again, as neighbours do: while one copy is made no other is begun."""
 
     def over() -> bool:
-        keeper.offered(0, listener, msgspec.json.encode((checkpoint,)))
-        return checkpoint in keeper.kept() or any(f"{checkpoint} is not copied" in line for line in caplog.messages)
+        keeper.handle_offer(0, listener, msgspec.json.encode((checkpoint,)))
+        return checkpoint in keeper.list_replicas() or any(
+            f"{checkpoint} is not copied" in line for line in caplog.messages
+        )
 
     await eventually(f"{checkpoint} is copied, or is not to be had", over)
 
 
-async def neighbours(tmp_path: Path) -> tuple[list[Launch], Copies, Listening]:
+async def neighbours(tmp_path: Path) -> tuple[list[Launcher], Replicator, Listening]:
     """Of two pods with two ranks each: the one that keeps copies, and how the other is reached."""
     config = agent_config(nodes=2, ranks_per_node=2, memory_peers=1)
-    launches = [Launch(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
-    giver, keeper = (Copies(config, launch) for launch in launches)
+    launches = [Launcher(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
+    giver, keeper = (Replicator(config, launch) for launch in launches)
     for slot, copies in enumerate((giver, keeper)):
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
-        copies.hear(directive)
-        copies.begin(directive)
-    listening = Listening(tls.make(), "127.0.0.1", giver)
+        copies.apply_directive(directive)
+        copies.begin_attempt(directive)
+    listening = Listening(tls.create_identity(), "127.0.0.1", giver)
     await listening.start()
     return launches, keeper, listening
 
@@ -168,11 +170,11 @@ async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, ca
     for step, ranks in ((1, (0, 1)), (2, (0,)), (3, (0,))):
         checkpoint, shard = CheckpointId(step, 1), memoryview(bytes([step]) * 100)
         for rank in ranks:
-            tier = launches[0].tiers(0)[rank]
+            tier = launches[0].get_tiers(0)[rank]
             tier.prepare(len(shard), len(ranks))
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
         await offered(keeper, listening.listener, checkpoint, caplog)
-        assert keeper.kept() == (CheckpointId(1, 1),)
+        assert keeper.list_replicas() == (CheckpointId(1, 1),)
     await listening.stop()
 
 
@@ -183,13 +185,13 @@ async def test_shards_that_are_uploaded_may_lack_their_manifest(
     launches, keeper, listening = await neighbours(tmp_path)
     assert isinstance(listening.listener, Listener)
     checkpoint, shard = CheckpointId(9, 1), memoryview(bytes(100))
-    for shards in launches[0].tiers(0).values():
+    for shards in launches[0].get_tiers(0).values():
         shards.prepare(len(shard), 2)
         shards.write(checkpoint, persist=True, chunks=[shard], size_bytes=len(shard))
         pinned, _ = shards.pin(checkpoint)
         with pinned:
             pinned.finish_upload()
     await offered(keeper, listening.listener, checkpoint, caplog)
-    kept = (held for shards in launches[1].copies(0).values() for held in shards.list_snapshots())
+    kept = (held for shards in launches[1].get_replica_tiers(0).values() for held in shards.list_snapshots())
     assert [held.pending for held in kept] == [True, True]
     await listening.stop()

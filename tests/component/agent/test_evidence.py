@@ -19,10 +19,10 @@ from ciuic_api.wire.messages import Diagnostics, Report, Stack
 from ciuic_cli.commands.diagnostics import printing, slots
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
-from ciuic_trainer.agent.diagnostics.collect import CHILDREN, collect
-from ciuic_trainer.agent.diagnostics.collect import _cpu_seconds as cpu_seconds
-from ciuic_trainer.agent.diagnostics.recorder import KEPT, Witness
-from ciuic_trainer.agent.ranks.group import Subject
+from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, inspect_ranks
+from ciuic_trainer.agent.diagnostics.collect import _read_cpu_seconds as cpu_seconds
+from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
+from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import exited, started
 from tests.support.fakes.hub import Hub
@@ -107,7 +107,7 @@ def test_a_busy_process_lives_on() -> None:
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout is not None and busy.stdout.readline() == b"calls\n"
-            found = [stacks.read(busy.pid) for _ in range(100)]
+            found = [stacks.read_stacks(busy.pid) for _ in range(100)]
             assert cpu_seconds(busy.pid) > 0
             assert busy.poll() is None
         finally:
@@ -126,14 +126,14 @@ signal.pause()
 """
 
 
-def subject(rank: int, pid: int, folder: Path) -> Subject:
-    return Subject(rank=rank, pid=pid, exit_code=None, collectives_file=folder / "none", progress={}, lines=())
+def subject(rank: int, pid: int, folder: Path) -> RankInfo:
+    return RankInfo(rank=rank, pid=pid, exit_code=None, collectives_file=folder / "none", progress={}, lines=())
 
 
 def test_many_processes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stacks, "READ_SECONDS", 600.0)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.CHILDREN_SECONDS", 600.0)
-    workers = [CHILDREN + 3, *[16] * 7]
+    monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
+    workers = [MAX_CHILDREN + 3, *[16] * 7]
     ranks = [
         subprocess.Popen(
             [sys.executable, "-c", WITH_WORKERS, str(count)], stdout=subprocess.PIPE, start_new_session=True
@@ -142,7 +142,7 @@ def test_many_processes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ]
     try:
         assert [rank.stdout.readline() for rank in ranks if rank.stdout] == [b"\n"] * len(ranks)
-        told, whole = collect([subject(number, rank.pid, tmp_path) for number, rank in enumerate(ranks)])
+        told, whole = inspect_ranks([subject(number, rank.pid, tmp_path) for number, rank in enumerate(ranks)])
     finally:
         for rank in ranks:
             os.killpg(rank.pid, signal.SIGKILL)
@@ -150,7 +150,7 @@ def test_many_processes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert [(stack.rank, stack.process_state, innermost(stack)) for stack in told] == [
         (number, "S", "<module>") for number in range(8)
     ]
-    assert [len(rank["children"]) for rank in whole["ranks"]] == [CHILDREN, *workers[1:]]
+    assert [len(rank["children"]) for rank in whole["ranks"]] == [MAX_CHILDREN, *workers[1:]]
     assert [rank["children_left_out"] for rank in whole["ranks"]] == [3, *[0] * 7]
     assert all(rank["children"][0]["stacks"] for rank in whole["ranks"])
 
@@ -167,11 +167,11 @@ signal.pause()
 
 def test_all_threads_of_a_rank_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A collective or a reader of data mostly hangs in a thread of its own."""
-    monkeypatch.setattr(stacks, "READ_SECONDS", 600.0)
+    monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
     with subprocess.Popen([sys.executable, "-c", WITH_A_THREAD], stdout=subprocess.PIPE) as rank:
         try:
             assert rank.stdout is not None and rank.stdout.readline() == b"\n"
-            _, whole = collect([subject(0, rank.pid, tmp_path)])
+            _, whole = inspect_ranks([subject(0, rank.pid, tmp_path)])
         finally:
             rank.kill()
     frames = {thread["name"]: " ".join(thread["frames"]) for thread in whole["ranks"][0]["stacks"][-1]}
@@ -183,7 +183,7 @@ def test_a_rank_that_has_told_nothing_yet_is_looked_at_itself(tmp_path: Path) ->
     with subprocess.Popen(["sleep", "600"]) as rank:
         begun = dataclasses.replace(subject(0, rank.pid, tmp_path), progress={"pid": os.getpid()})
         try:
-            _, whole = collect([begun])
+            _, whole = inspect_ranks([begun])
         finally:
             rank.kill()
     assert whole["ranks"][0]["pid"] == rank.pid
@@ -207,7 +207,7 @@ class HeldUp:
     def read(self, pid: int) -> tuple[tuple[stacks.ThreadStack, ...], str]:
         if self.monotonic() == 0.0:
             self._all_at_once.wait(60.0)
-        self.sleep(stacks.READ_SECONDS)
+        self.sleep(stacks.READ_TIMEOUT_SECONDS)
         return (), "held up"
 
 
@@ -216,10 +216,10 @@ def test_processes_that_hold_up_their_readers_are_told_of_before_the_operator_st
 ) -> None:
     time = HeldUp(threads=8)
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.time", time)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect._cpu_seconds", lambda pid: time.monotonic() / 2)
-    monkeypatch.setattr(stacks, "read", time.read)
-    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.descendants", lambda pid: [1] * CHILDREN)
-    told, whole = collect([subject(number, os.getpid(), tmp_path) for number in range(8)])
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect._read_cpu_seconds", lambda pid: time.monotonic() / 2)
+    monkeypatch.setattr(stacks, "read_stacks", time.read)
+    monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
+    told, whole = inspect_ranks([subject(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(told) == 8 and all(rank["children_left_out"] > 0 for rank in whole["ranks"])
     assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "the report has a way to go"
     assert {stack.cpu_share for stack in told} == {0.5}
@@ -288,11 +288,13 @@ async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, t
 
 async def test_a_pod_keeps_the_newest_alone(tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(None, tmp_path / "kept", threads, lambda: None, dict)
-        for attempt in range(1, KEPT + 3):
-            witness.keep(attempt, 0, lambda: ())
-            await eventually("it is written", (witness.folder / f"a{attempt}-0.json").exists)
-    assert {file.name for file in witness.folder.iterdir()} == {f"a{attempt}-0.json" for attempt in range(3, KEPT + 3)}
+        witness = DiagnosticsRecorder(None, tmp_path / "kept", threads, lambda: None, dict)
+        for attempt in range(1, MAX_LOCAL_FILES + 3):
+            witness.record_failure(attempt, 0, lambda: ())
+            await eventually("it is written", (witness.directory / f"a{attempt}-0.json").exists)
+    assert {file.name for file in witness.directory.iterdir()} == {
+        f"a{attempt}-0.json" for attempt in range(3, MAX_LOCAL_FILES + 3)
+    }
 
 
 async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_path: Path) -> None:
@@ -303,12 +305,12 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
 
     store = SimpleNamespace(put_evidence=put)
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
+        witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
-            witness.keep(attempt, 0, lambda: ())
+            witness.record_failure(attempt, 0, lambda: ())
         await eventually("the newer is there", lambda: witness.newest is not None and bool(witness.newest.uri))
         answers.set()
-        await eventually("so is the older", witness.done)
+        await eventually("so is the older", witness.is_done)
     assert witness.newest is not None and witness.newest.attempt == 2
 
 
@@ -316,10 +318,10 @@ async def test_a_store_that_does_not_answer_takes_no_thread_of_a_restore(tmp_pat
     answers = threading.Event()
     store = SimpleNamespace(put_evidence=lambda *_: answers.wait(60))
     with ThreadPoolExecutor(1) as threads:
-        witness = Witness(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
+        witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):
-            witness.keep(attempt, 0, lambda: ())
-            await eventually("it is written", (witness.folder / f"a{attempt}-0.json").exists)
-        assert not witness.done()
+            witness.record_failure(attempt, 0, lambda: ())
+            await eventually("it is written", (witness.directory / f"a{attempt}-0.json").exists)
+        assert not witness.is_done()
         answers.set()
-        await eventually("all is there", witness.done)
+        await eventually("all is there", witness.is_done)

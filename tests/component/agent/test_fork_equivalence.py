@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.agent.ranks.processes import start_rank
 from tests.support.builders import agent_config
 from tests.support.waiting import eventually
@@ -114,10 +114,10 @@ CASES = {
 async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> list[dict[str, Any]]:
     """Run the script in two ranks of one pod and return their reports."""
     command = (sys.executable, "app/train.py", "--flag")
-    launch = Launch(
+    launch = Launcher(
         agent_config(command=command, ranks_per_node=2, prefork=prefork), environ, root / "memory", root / "scratch"
     )
-    server = launch.fork_server()
+    server = launch.start_fork_server()
     ranks = []
     try:
         if server is not None:
@@ -126,14 +126,14 @@ async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> li
             await ready.wait()
         ranks = [
             start_rank(start.number, start.command, start.environ, server, None, lambda *_: None, lambda: None)
-            for start in launch.ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:20000"))
+            for start in launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:20000"))
         ]
-        await eventually("the ranks exit", lambda: all(rank.output and rank.output.ended for rank in ranks), 120)
+        await eventually("the ranks exit", lambda: all(rank.output and rank.output.at_eof for rank in ranks), 120)
     finally:
         pids = [rank.pid for rank in ranks]
         if server is not None:
             pids.append(server.pid)
-            server.reaped()
+            server.mark_reaped()
         for pid in filter(None, pids):
             # Forked ranks are not children of this process.
             with suppress(ChildProcessError):

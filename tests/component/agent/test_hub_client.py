@@ -7,7 +7,7 @@ import pytest
 
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent import operator_client
-from ciuic_trainer.agent.operator_client import HubClient
+from ciuic_trainer.agent.operator_client import OperatorClient
 from tests.support.builders import agent_config, trains
 from tests.support.fakes.hub import Hub
 from tests.support.processes.api_server import free_ports
@@ -16,21 +16,21 @@ from tests.support.waiting import eventually
 
 async def test_who_is_not_answered_says_again_only_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(operator_client, "UNANSWERED_SECONDS", 3600.0)
+    monkeypatch.setattr(operator_client, "MAX_REPORT_DELAY_SECONDS", 3600.0)
     hub = Hub(free_ports(1)[0])
     await hub.start()
 
     def heard() -> int:
         return len(hub.reports.get(0, ()))
 
-    client = HubClient(agent_config(server_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
+    client = OperatorClient(agent_config(server_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
     speaking = asyncio.create_task(client.run())
     try:
         for known in (1, 2):
             await eventually("a report", lambda known=known: heard() == known)  # type: ignore[misc]
             await asyncio.sleep(0.3)  # thirty times as long as from one to the next
             assert heard() == known
-            client.changed()
+            client.request_report()
         await hub.say(0, Directive(attempt=1, run=True, slot=0))
         await eventually("they go on once they are answered", lambda: heard() > 20)
     finally:

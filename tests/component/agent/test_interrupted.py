@@ -20,9 +20,9 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
-from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
-from ciuic_trainer.agent.checkpoints.upload_context import Orders
-from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
+from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
+from ciuic_trainer.agent.checkpoints.uploader import Uploader
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, merge_attempts
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -104,22 +104,22 @@ class Pods:
         """Their agents start one after the other, find what waits in memory, and bring it to S3."""
         for slot in slots:
             run = self.run()
-            watch = RunWatch(CONFIG, "boot", run)
+            watch = RunScanner(CONFIG, "boot", run)
             watch.directive = quiet(2, slot)
-            agent = Uploads(
-                run=run,
+            agent = Uploader(
+                repository=run,
                 world_size=len(SLOTS),
                 claim=watch.claim,
                 owns=watch.owns,
-                committing=lambda: None,
+                on_commit=lambda: None,
                 deletion_seconds=60.0,
             )
-            agent.order(
-                Orders(
+            agent.set_context(
+                UploadContext(
                     attempt=2, slot=slot, lineage=LINEAGE, tiers={slot: self.tier(slot)}, keep=RetentionPolicy(last=2)
                 )
             )
-            agent.confirm(2, RetentionPolicy(last=2), time.monotonic())
+            agent.confirm_attempt(2, RetentionPolicy(last=2), time.monotonic())
             while agent._upload_next() or agent._commit_next() or agent._delete_next():
                 pass
 
@@ -142,7 +142,7 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setattr(uploader, "ORPHANS_AFTER", timedelta(0))
+    monkeypatch.setattr(uploader, "MIN_ORPHAN_AGE", timedelta(0))
     store = Mortal(s3.config())
     run = Pods(store, "template", tmp_path).run()
     assert run.claim(owner(1), "") is None

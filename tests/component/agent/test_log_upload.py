@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_trainer.agent import log_upload
-from ciuic_trainer.agent.log_upload import LogUpload
+from ciuic_trainer.agent.log_upload import LogUploader
 from ciuic_trainer.storage.s3 import Store
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import exited, released, started
@@ -19,8 +19,8 @@ from tests.support.waiting import eventually, until
 KEY = "runs/team/tiny/logs/attempt-1/rank-00000.jsonl"
 
 
-def finish(upload: LogUpload) -> None:
-    until(lambda: upload.done(writing=False))
+def finish(upload: LogUploader) -> None:
+    until(lambda: upload.poll_flush(writing=False))
 
 
 @pytest.fixture
@@ -34,23 +34,23 @@ def file(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_last_word_gets_there(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    upload = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     there = s3.bucket_path / KEY
     assert there.read_text() == "one\n"
-    assert not upload.done(writing=True)
+    assert not upload.poll_flush(writing=True)
     file.write_text("one\ntwo\n")
     finish(upload)
     assert there.read_text() == "one\ntwo\n"
-    assert not upload.done(writing=True)
+    assert not upload.poll_flush(writing=True)
     file.write_text("one\n2.0\n")
     finish(upload)
     assert there.read_text() == "one\n2.0\n", "also what was written over, and is no larger"
-    assert not upload.done(writing=True)
+    assert not upload.poll_flush(writing=True)
     s3.signal(signal.SIGSTOP)
     file.write_text("one\n2.0\ncrash\n")
-    assert not upload.done(writing=False) and not upload.done(writing=True), "others write at once"
+    assert not upload.poll_flush(writing=False) and not upload.poll_flush(writing=True), "others write at once"
     s3.signal(signal.SIGCONT)
     until(lambda: there.read_text().endswith("crash\n"))
     s3.stop()
@@ -61,9 +61,9 @@ def test_the_last_word_gets_there(s3: Gateway, file: Path, caplog: pytest.LogCap
 
 def test_what_has_grown_by_a_line_gets_there_in_time(s3: Gateway, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod that is lost sends no last word."""
-    monkeypatch.setattr(log_upload, "SEND_SECONDS", 0.0)
+    monkeypatch.setattr(log_upload, "UPLOAD_INTERVAL_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
-    LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
+    LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
     there = s3.bucket_path / KEY
     until(there.exists)
     with file.open("a") as opened:
@@ -80,7 +80,7 @@ def test_a_database_gets_there_between_two_changes(s3: Gateway, file: Path, tmp_
     writer.execute("begin immediate")
     writer.execute("insert into steps values (2)")
     (file.parent / "mlflow.db-journal").touch()
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    upload = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     there = s3.bucket_path / "runs/team/tiny/logs/attempt-1"
@@ -93,7 +93,7 @@ def test_a_file_that_can_not_be_read_keeps_no_other_back(
     s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file.with_name("mlflow.db").write_text("no database")
-    upload = LogUpload(Store(s3.config()), "runs/team/tiny", file.parent.parent)
+    upload = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     assert (s3.bucket_path / KEY).read_text() == "one\n"

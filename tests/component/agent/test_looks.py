@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints import run_scanner
-from ciuic_trainer.agent.checkpoints.run_scanner import NotOurs, RunWatch
+from ciuic_trainer.agent.checkpoints.run_scanner import RunNotOwnedError, RunScanner
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
 from tests.support.processes.agents import JOB_UID, attempt_link
@@ -93,12 +93,12 @@ def test_looks_at_a_long_history_are_short(
         return original(self, name, **arguments)
 
     monkeypatch.setattr(Store, "_call", counted)
-    watch = RunWatch(config(s3), "boot", new_run(s3))
+    watch = RunScanner(config(s3), "boot", new_run(s3))
     watch.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
-    watch.look(12)
+    watch.scan(12)
     first, calls[:] = len(calls), []
-    assert watch.seen is not None and len(watch.seen.manifests) == 16
-    watch.look(12)
+    assert watch.run_state is not None and len(watch.run_state.manifests) == 16
+    watch.scan(12)
     assert len(calls) <= 4, calls
     assert first < 60
 
@@ -115,17 +115,17 @@ def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: CheckpointRepo
 
 def test_who_stands_in_the_way_is_said(s3: Gateway, run: CheckpointRepository) -> None:
     run.claim(owner(5, "stranger"), "")
-    watch = RunWatch(config(s3), "boot", run)
+    watch = RunScanner(config(s3), "boot", run)
     watch.directive = Directive(attempt=6, run=False, slot=0, claim=True)
-    watch.look(6)
-    assert watch.seen is not None and watch.seen.owner == owner(5, "stranger")
-    assert watch.seen.claimed_attempt == 0
-    with pytest.raises(NotOurs, match="stranger"):
+    watch.scan(6)
+    assert watch.run_state is not None and watch.run_state.owner == owner(5, "stranger")
+    assert watch.run_state.claimed_attempt == 0
+    with pytest.raises(RunNotOwnedError, match="stranger"):
         watch.claim()
     watch.directive = msgspec.structs.replace(watch.directive, take_over="stranger")
-    watch.look(6)
-    assert watch.seen.claimed_attempt == 6
-    assert watch.seen.owner is not None and watch.seen.owner.uid == JOB_UID
+    watch.scan(6)
+    assert watch.run_state.claimed_attempt == 6
+    assert watch.run_state.owner is not None and watch.run_state.owner.uid == JOB_UID
 
 
 @pytest.mark.parametrize(("unanswered", "told"), [("get_object", 2), ("list_objects_v2", 1)])
@@ -133,8 +133,8 @@ def test_a_silent_store_is_told_while_the_look_goes_on(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, told: int
 ) -> None:
     """Attempt 2 may have all that it needs in memory. A store that is slow with a listing is waited for."""
-    watch = RunWatch(config(s3), "boot", run)
-    watch.look(1)
+    watch = RunScanner(config(s3), "boot", run)
+    watch.scan(1)
     original, asked, answers = Store._call, threading.Event(), threading.Event()
 
     def waits(self: Store, name: str, **arguments: object) -> object:
@@ -144,13 +144,16 @@ def test_a_silent_store_is_told_while_the_look_goes_on(
         return original(self, name, **arguments)
 
     monkeypatch.setattr(Store, "_call", waits)
-    monkeypatch.setattr(run_scanner, "ANSWER_SECONDS", 0)
+    monkeypatch.setattr(run_scanner, "RESPONSE_TIMEOUT_SECONDS", 0)
     with ThreadPoolExecutor(1) as thread:
-        looking = thread.submit(watch.look, 2)
+        looking = thread.submit(watch.scan, 2)
         asked.wait(GUARD_SECONDS)
-        seen = watch.seen
+        seen = watch.run_state
         answers.set()
         looking.result()
     assert seen is not None and seen.scanned_attempt == told
     assert seen.store is (StoreState.UNREACHABLE if told == 2 else StoreState.OK)
-    assert watch.seen is not None and (watch.seen.store, watch.seen.scanned_attempt) == (StoreState.OK, 2)
+    assert watch.run_state is not None and (watch.run_state.store, watch.run_state.scanned_attempt) == (
+        StoreState.OK,
+        2,
+    )

@@ -92,10 +92,10 @@ def test_killed_at_every_point_of_a_copy(volume: Path) -> None:
         if writer.exitcode == 0:
             break
         assert writer.exitcode == -signal.SIGKILL
-        held = pod_tier.held({0: mine})
-        assert held[0].step == newer and pod_tier.verified({0: mine}) == held, f"killed at point {point}"
+        held = pod_tier.list_snapshots({0: mine})
+        assert held[0].step == newer and pod_tier.list_verified_snapshots({0: mine}) == held, f"killed at point {point}"
     assert point == 2 * (3 + CHUNKS + 2), "each chunk is a write, with three before them and two after them"
-    assert [found.step for found in pod_tier.verified({0: mine})] == [torn, newer]
+    assert [found.step for found in pod_tier.list_verified_snapshots({0: mine})] == [torn, newer]
 
 
 def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:

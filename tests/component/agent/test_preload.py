@@ -11,8 +11,8 @@ from tempfile import TemporaryDirectory
 import pytest
 from botocore.stub import Stubber
 
-from ciuic_trainer.agent.data.cache import NoRoom, ShardCache
-from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.agent.data.cache import CacheFullError, ShardCache
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
@@ -53,9 +53,9 @@ class Pod:
     def __init__(self, s3: Gateway, root: Path, disk: Path, limit_bytes: int = 0) -> None:
         self.folder = root
         self.folder.mkdir()
-        self.cache = ShardCache(disk, limit_bytes, kept_free=0.0)
-        self.preload = Preload(s3.config(), self.cache)
-        self.preload.follow(self.folder)
+        self.cache = ShardCache(disk, limit_bytes, min_free_fraction=0.0)
+        self.preload = Prefetcher(s3.config(), self.cache)
+        self.preload.serve_directory(self.folder)
 
     def ask(self, *numbers: int, asker: str = "0") -> None:
         data_requests.request_files(self.folder, asker, [shard(number) for number in numbers])
@@ -95,7 +95,7 @@ def test_what_was_altered_is_not_used(
 ) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
-    ShardCache(disk).place(shard(0)).write_bytes(b"x" * SIZE_BYTES)
+    ShardCache(disk).get_path(shard(0)).write_bytes(b"x" * SIZE_BYTES)
     (source / "1").write_bytes(b"y" * SIZE_BYTES)
     pod = Pod(s3, tmp_path / "pod", disk)
     pod.ask(0, 1, 2)
@@ -124,14 +124,14 @@ def test_what_is_used_stays_and_the_rest_makes_room(s3: Gateway, source: Path, t
 
 
 def test_what_was_used_longest_ago_goes_first(tmp_path: Path) -> None:
-    cache = ShardCache(tmp_path, limit_bytes=3 * SIZE_BYTES, kept_free=0.0)
+    cache = ShardCache(tmp_path, limit_bytes=3 * SIZE_BYTES, min_free_fraction=0.0)
     for number in range(3):
         assert cache.put(shard(number), [SHARDS[number]])
-        os.utime(cache.place(shard(number)), (number, number))
-    assert cache.take(shard(0))
-    cache.keep(())
+        os.utime(cache.get_path(shard(number)), (number, number))
+    assert cache.acquire(shard(0))
+    cache.release_except(())
     assert cache.put(shard(3), [SHARDS[3]])
-    assert [number for number in range(4) if cache.place(shard(number)).exists()] == [0, 2, 3]
+    assert [number for number in range(4) if cache.get_path(shard(number)).exists()] == [0, 2, 3]
 
 
 def write_forever(disk: Path) -> None:
@@ -144,7 +144,7 @@ def write_forever(disk: Path) -> None:
 
 
 def test_a_killed_writer_leaves_nothing_in_the_way(tmp_path: Path) -> None:
-    cache = ShardCache(tmp_path, kept_free=0.0)
+    cache = ShardCache(tmp_path, min_free_fraction=0.0)
     writer = multiprocessing.get_context("fork").Process(target=write_forever, args=(tmp_path,))
     writer.start()
     until((tmp_path / "writing").exists)
@@ -152,13 +152,13 @@ def test_a_killed_writer_leaves_nothing_in_the_way(tmp_path: Path) -> None:
     assert writer.pid is not None
     os.kill(writer.pid, signal.SIGKILL)
     writer.join()
-    assert not cache.take(shard(0))
-    assert cache.put(shard(0), [SHARDS[0]]) and cache.take(shard(0))
+    assert not cache.acquire(shard(0))
+    assert cache.put(shard(0), [SHARDS[0]]) and cache.acquire(shard(0))
 
 
 def take_as_nobody(disk: Path) -> None:
     os.setuid(65534)
-    assert ShardCache(disk).take(shard(0)), "it is there, and may be read"
+    assert ShardCache(disk).acquire(shard(0)), "it is there, and may be read"
     with pytest.raises(PermissionError):
         ShardCache(disk).put(shard(1), [SHARDS[1]])
 
@@ -167,7 +167,7 @@ def test_a_cache_of_another_user_is_read() -> None:
     with TemporaryDirectory() as name:
         disk = Path(name)
         disk.chmod(0o755)
-        assert ShardCache(disk, kept_free=0.0).put(shard(0), [SHARDS[0]])
+        assert ShardCache(disk, min_free_fraction=0.0).put(shard(0), [SHARDS[0]])
         reader = multiprocessing.get_context("fork").Process(target=take_as_nobody, args=(disk,))
         reader.start()
         reader.join()
@@ -175,10 +175,10 @@ def test_a_cache_of_another_user_is_read() -> None:
 
 
 def test_a_full_disk_and_a_short_object_leave_nothing(tmp_path: Path) -> None:
-    with pytest.raises(NoRoom, match="raise cache"):
-        ShardCache(tmp_path, kept_free=1.0).put(shard(0), [SHARDS[0]])
+    with pytest.raises(CacheFullError, match="raise cache"):
+        ShardCache(tmp_path, min_free_fraction=1.0).put(shard(0), [SHARDS[0]])
     with pytest.raises(DamagedCheckpointError):
-        ShardCache(tmp_path, kept_free=0.0).put(shard(0), [SHARDS[0][:-1]])
+        ShardCache(tmp_path, min_free_fraction=0.0).put(shard(0), [SHARDS[0][:-1]])
     assert not list(tmp_path.iterdir())
 
 
@@ -201,9 +201,9 @@ def test_a_disk_that_becomes_full_in_the_middle_of_a_shard(
         until(lambda: pod.has(1))
         yield SHARDS[0][SIZE_BYTES // 2 :]
 
-    with pytest.raises(NoRoom, match="disk of the cache is full"):
-        ShardCache(small_disk, kept_free=0.0).put(shard(0), pieces())
-    assert [path.name for path in small_disk.iterdir()] == [pod.cache.place(shard(1)).name]
+    with pytest.raises(CacheFullError, match="disk of the cache is full"):
+        ShardCache(small_disk, min_free_fraction=0.0).put(shard(0), pieces())
+    assert [path.name for path in small_disk.iterdir()] == [pod.cache.get_path(shard(1)).name]
     assert pod.read(1) == SHARDS[1]
     pod.ask(0)
     until(lambda: pod.has(0))
@@ -226,7 +226,7 @@ async def test_a_rank_gets_them_without_credentials(
 
 def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tmp_path: Path) -> None:
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.preload._store("checkpoints")._client) as answers:
+    with Stubber(pod.preload._get_store("checkpoints")._client) as answers:
         for _ in range(20):
             answers.add_client_error("get_object", "ExpiredToken", http_status_code=400)
         pod.ask(0)
@@ -240,7 +240,7 @@ def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tm
 def test_a_file_that_need_not_be_there(source: Path, s3: Gateway, tmp_path: Path, code: str, status: int) -> None:
     """S3 answers 403 to keys that may read objects and not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.preload._store("models")._client) as answers:
+    with Stubber(pod.preload._get_store("models")._client) as answers:
         answers.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
         data_requests.request_files(pod.folder, "0", [index])

@@ -19,7 +19,7 @@ from urllib3.exceptions import SSLError
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StoreState
-from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage import s3 as store
@@ -103,13 +103,13 @@ class Losing(Store):
 
 def test_a_probe_whose_answer_was_lost_does_not_count_against_the_store(s3: Gateway, credentials: None) -> None:
     run = CheckpointRepository(Losing(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
-    watch = RunWatch(config(s3), "boot", run)
+    watch = RunScanner(config(s3), "boot", run)
     watch.directive = Directive(attempt=1, run=False, slot=0)
     seen = []
     for _ in range(2):
-        watch.look(1)
-        assert watch.seen is not None
-        seen.append(watch.seen.store)
+        watch.scan(1)
+        assert watch.run_state is not None
+        seen.append(watch.run_state.store)
     assert seen == [StoreState.UNREACHABLE, StoreState.OK]
 
 
@@ -194,12 +194,12 @@ def test_what_is_wrong_with_the_store_is_said(
         )
     except StoreRejectedError as error:
         why = str(error)
-    watch = RunWatch(config(s3), "boot", run, why)
+    watch = RunScanner(config(s3), "boot", run, why)
     watch.directive = Directive(attempt=1, run=False, slot=0, claim=True)
-    watch.look(1)
-    assert watch.seen is not None
-    assert (watch.seen.store, watch.seen.scanned_attempt) == (state, 1)
-    assert words in watch.seen.message
+    watch.scan(1)
+    assert watch.run_state is not None
+    assert (watch.run_state.store, watch.run_state.scanned_attempt) == (state, 1)
+    assert words in watch.run_state.message
     assert time.monotonic() - began < 3 * READ_SECONDS, "one call is not answered, and that is enough"
 
 

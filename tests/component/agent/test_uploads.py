@@ -14,8 +14,8 @@ import pytest
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_trainer.agent.checkpoints import uploader
-from ciuic_trainer.agent.checkpoints.upload_context import Orders
-from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
+from ciuic_trainer.agent.checkpoints.uploader import Uploader
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -47,18 +47,18 @@ def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepo
     yield CheckpointRepository(Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
 
 
-def slot_0(run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploads:
-    made = Uploads(
-        run=run,
+def slot_0(run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploader:
+    made = Uploader(
+        repository=run,
         world_size=WORLD,
         claim=lambda: True,
         owns=lambda attempt: True,
-        committing=lambda: None,
+        on_commit=lambda: None,
         deletion_seconds=3600.0,
         clock=clock,
     )
     made.start()
-    made.order(Orders(attempt=1, slot=0, lineage=(attempt_link(1),), tiers={0: tier}))
+    made.set_context(UploadContext(attempt=1, slot=0, lineage=(attempt_link(1),), tiers={0: tier}))
     return made
 
 
@@ -87,12 +87,12 @@ async def test_the_pauses_between_tries_grow(
 ) -> None:
     pauses: list[float] = []
 
-    def wait(_: Uploads, seconds: float) -> None:
+    def wait(_: Uploader, seconds: float) -> None:
         if seconds != uploader.IDLE_SECONDS:  # there is nothing to do before it is told of the copy
             pauses.append(seconds)
         time.sleep(0.01)
 
-    monkeypatch.setattr(Uploads, "_wait", wait)
+    monkeypatch.setattr(Uploader, "_wait", wait)
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # within each of these tries
     s3.stop()
     slot_0(run, filled(tmp_path))
@@ -137,15 +137,15 @@ async def test_an_outage_does_not_count_as_waiting(
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
     await eventually("the outage", lambda: "uploads fail" in " ".join(caplog.messages))
-    now[0] = 2 * uploader.GIVE_UP_SECONDS
-    assert mine.state().failing_seconds == now[0]
+    now[0] = 2 * uploader.SHARD_TIMEOUT_SECONDS
+    assert mine.get_state().failing_seconds == now[0]
     s3.start()
-    await eventually("uploads work", lambda: mine.state().failing_seconds == 0.0)
+    await eventually("uploads work", lambda: mine.get_state().failing_seconds == 0.0)
     before = len(looks)
     await eventually("it has found the other shard missing", lambda: len(looks) > before + 1)
     put_other(run)
-    await eventually("the manifest", mine.done)
-    assert mine.state().committed == CHECKPOINT, caplog.messages
+    await eventually("the manifest", mine.is_done)
+    assert mine.get_state().committed == CHECKPOINT, caplog.messages
 
 
 async def test_shards_that_never_come_are_given_up(
@@ -155,17 +155,17 @@ async def test_shards_that_never_come_are_given_up(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.5)
+    monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.5)
     mine = slot_0(run, filled(tmp_path))
-    await eventually("that it is given up", mine.done)
-    assert "never came" in " ".join(caplog.messages) and mine.state().committed is None
+    await eventually("that it is given up", mine.is_done)
+    assert "never came" in " ".join(caplog.messages) and mine.get_state().committed is None
 
 
 async def test_where_uploads_are_slow_other_shards_are_waited_for(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else no checkpoint at all would be committed while one pod has the slowest way to the store."""
-    monkeypatch.setattr(uploader, "GIVE_UP_SECONDS", 0.0)
+    monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.0)
     put, now = run.put_shard, [0.0]
 
     def slowly(record: ShardRecord, body: MemoryReader) -> None:
@@ -181,8 +181,8 @@ async def test_where_uploads_are_slow_other_shards_are_waited_for(
     before = len(looks)
     await eventually("it has looked again", lambda: len(looks) > before + 1)
     put_other(run)
-    await eventually("the manifest", mine.done)
-    assert mine.state().committed == CHECKPOINT
+    await eventually("the manifest", mine.is_done)
+    assert mine.get_state().committed == CHECKPOINT
 
 
 async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
@@ -192,10 +192,10 @@ async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
     slot_0(run, tier)
     await eventually("the upload of slot 0", uploaded(tier))
     again = slot_0(run, tier)
-    assert not again.done(), "the manifest is not there yet"
+    assert not again.is_done(), "the manifest is not there yet"
     put_other(run)
-    await eventually("the manifest", again.done)
-    assert again.state().committed == CHECKPOINT
+    await eventually("the manifest", again.is_done)
+    assert again.get_state().committed == CHECKPOINT
     assert "manifests/20.a1.json" in s3.objects()
 
 
@@ -205,7 +205,7 @@ async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: Checkpoi
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
         put_other(run, checkpoint)
-    await eventually("both manifests", slot_0(run, tier).done)
+    await eventually("both manifests", slot_0(run, tier).is_done)
     assert {"manifests/20.a1.json", "manifests/30.a1.json"} <= {*s3.objects()}
 
 
@@ -217,7 +217,7 @@ async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
     for checkpoint in (CHECKPOINT, newer):
         put_other(run, checkpoint)
     (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00001.json").write_text("{")
-    await eventually("the newer one", slot_0(run, tier).done)
+    await eventually("the newer one", slot_0(run, tier).is_done)
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
 
@@ -232,7 +232,7 @@ async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
     mine = slot_0(run, tier)
     assert {held.checkpoint for held in tier.list_snapshots() if held.pending} == {CHECKPOINT, newer}
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=newer))
-    mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    mine.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
     assert [held.checkpoint for held in tier.list_snapshots() if held.pending] == [newer]
     s3.start()
 
@@ -244,15 +244,15 @@ async def test_only_a_confirmed_attempt_deletes(
     """One that the operator has not spoken to for a while may have been replaced."""
     tier, lineage = filled(tmp_path), (attempt_link(1),)
     mine = slot_0(run, tier)
-    orders = Orders(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
-    mine.order(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
+    orders = UploadContext(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
+    mine.set_context(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     put_other(run)
-    await eventually("the first", mine.done)
+    await eventually("the first", mine.is_done)
     for step in (30, 40, 50):  # the third makes the first superfluous; it is gone before the fourth is uploaded
         assert tier.write(CheckpointId(step, 1), persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
         put_other(run, CheckpointId(step, 1))
         mine.wake()
-        await eventually("the next one", mine.done)
+        await eventually("the next one", mine.is_done)
     assert ("manifests/20.a1.json" in s3.objects()) == stays
 
 
@@ -273,10 +273,10 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
 
     monkeypatch.setattr(Store, "delete", meanwhile)
     mine = slot_0(run, tier)
-    orders = Orders(
+    orders = UploadContext(
         attempt=1, lineage=(link,), tiers={0: tier}, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()
     )
-    mine.order(orders)
+    mine.set_context(orders)
     put_other(run)
     await eventually("all that is old is gone", lambda: run.list_checkpoints() == [CHECKPOINT, next_one])
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
@@ -307,15 +307,17 @@ async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
     tier.prepare(len(DATA), 1)
     assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     mine = slot_0(run, tier)
-    assert mine.done() and not tier.upload_pending()
-    mine.save(CheckpointId(10, 1))
-    mine.save(CHECKPOINT)
-    assert not mine.done()
+    assert mine.is_done() and not tier.upload_pending()
+    mine.request_upload(CheckpointId(10, 1))
+    mine.request_upload(CHECKPOINT)
+    assert not mine.is_done()
     put_other(run)
-    await eventually("the manifest", mine.done)
-    assert mine.state().committed == CHECKPOINT and [held.upload_finished for held in tier.list_snapshots()] == [True]
-    mine.save(CHECKPOINT)
-    assert mine.done() and sum("has to go" in one for one in caplog.messages) == 1
+    await eventually("the manifest", mine.is_done)
+    assert mine.get_state().committed == CHECKPOINT and [held.upload_finished for held in tier.list_snapshots()] == [
+        True
+    ]
+    mine.request_upload(CHECKPOINT)
+    assert mine.is_done() and sum("has to go" in one for one in caplog.messages) == 1
     newer = CheckpointId(30, 1)
     assert all(tier.write(newer, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA)) for _ in range(3))
     assert not tier.upload_pending(), "what is written over it is not wanted"
@@ -330,8 +332,8 @@ async def test_an_attempt_that_went_back_is_recorded_before_it_commits_anything(
     """A job that is applied anew meanwhile would go on from what was given up."""
     mine = slot_0(run, filled(tmp_path))
     put_other(run)
-    await eventually("the manifest", mine.done)
-    mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
+    await eventually("the manifest", mine.is_done)
+    mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
     await eventually("it is recorded", lambda: run.list_attempts() == [attempt_link(1), WENT_BACK])
 
 
@@ -340,15 +342,15 @@ async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
 ) -> None:
     """Checkpoints would seem to be lost, and a job that is applied anew would not begin."""
     passes: list[bool] = []
-    upload_next = Uploads._upload_next
+    upload_next = Uploader._upload_next
 
-    def counted(mine: Uploads) -> bool:
+    def counted(mine: Uploader) -> bool:
         passes.append(True)
         return upload_next(mine)
 
-    monkeypatch.setattr(Uploads, "_upload_next", counted)
+    monkeypatch.setattr(Uploader, "_upload_next", counted)
     mine = slot_0(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
-    mine.order(Orders(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
+    mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
     seen = len(passes)
     await eventually("it has looked", lambda: len(passes) > seen + 1)
     assert run.list_attempts() == []
@@ -370,7 +372,7 @@ async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
     mine = slot_0(run, tier)
     await eventually("its upload begins", begun.is_set)
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(10, 1)))
-    mine.order(Orders(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    mine.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
     assert not tier.discard(CHECKPOINT), "it is being read"
     ends.set()
     await eventually("it is gone", lambda: tier.list_snapshots() == [])

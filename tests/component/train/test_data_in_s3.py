@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_trainer.agent.data.cache import ShardCache
-from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.train.data.dataset import Split, read_manifest
 from tests.component.train.test_training import training
@@ -32,14 +32,14 @@ def test_they_learn_the_same(context: ForkServerContext, data: Path, tmp_path: P
     tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=2_000))
     shards = [shard.tokens for shard in read_manifest(tokens).shards if shard.split is Split.TRAIN]
     shutil.copytree(tokens, s3.bucket_path / "tokens")
-    disk = ShardCache(tmp_path / "disk", limit_bytes=4 * sum(shards) // 2, kept_free=0.0)
+    disk = ShardCache(tmp_path / "disk", limit_bytes=4 * sum(shards) // 2, min_free_fraction=0.0)
     losses: list[dict[int, float]] = []
     s3.start()
     try:
         for path in (str(tokens), "s3://checkpoints/tokens"):
             folder = tmp_path / str(len(losses))
             (folder / "data").mkdir(parents=True)
-            Preload(s3.config(), disk).follow(folder / "data")
+            Prefetcher(s3.config(), disk).serve_directory(folder / "data")
             fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
             with job(context, folder, fields) as running:
                 attempt = running.start(1, data_folder=folder / "data")

@@ -42,7 +42,9 @@ def test_training_resumes_at_the_saved_step_and_data_cursor(
         run = CheckpointRepository(
             store, PREFIX, world_size=world_size, compatibility_key=build_compatibility_key(running.training)
         )
-        pod_tier.fetch({rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True)
+        pod_tier.fetch_checkpoint(
+            {rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True
+        )
         attempt = running.start(3, restore=CHECKPOINT, patch=partial(print_cursors, {}))
         assert attempt.wait() == (0,) * world_size, attempt.outputs()
     assert attempt.records("start")[0]["step"] == CHECKPOINT.step

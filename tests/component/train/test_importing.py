@@ -136,7 +136,7 @@ def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tm
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
         run = CheckpointRepository(Store(s3.config()), RUN, world_size=1, compatibility_key=fits)
-        pod_tier.fetch({0: running.tier(0)}, checkpoint, run, lambda: True)
+        pod_tier.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
         assert list(resumed.losses()) == [STEPS + 1]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_trainer.agent.data.prefetcher import Preload
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.component.train.test_deepspeed import LITTLE, MIDDLE, STEPS
@@ -99,7 +99,7 @@ def test_it_begins_with_pretrained_weights(
     assert len(sizes) > 1
     brought = tmp_path / "brought"
     brought.mkdir()
-    Preload(s3.config(), None).follow(brought)
+    Prefetcher(s3.config(), None).serve_directory(brought)
     path = str(folder) if place == "folder" else "s3://checkpoints/models/tiny"
     fields = training(data, model={**model, "pretrained": path}, **LITTLE | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:

@@ -72,7 +72,7 @@ class Run:
         self.lineage.append(ciuic_api.wire.lineage.Attempt(attempt=self.attempts, parent=parent, restored=restore))
         if restore is not None:
             tiers = {rank: running.tier(rank) for rank in range(running.world_size)}
-            pod_tier.fetch(tiers, restore, self.store(running.world_size), lambda: True)
+            pod_tier.fetch_checkpoint(tiers, restore, self.store(running.world_size), lambda: True)
         return running.start(self.attempts, restore=restore)
 
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:

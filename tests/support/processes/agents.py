@@ -15,7 +15,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Restore
 from ciuic_trainer.agent.ranks import fork_server
-from ciuic_trainer.agent.ranks.processes import descendants
+from ciuic_trainer.agent.ranks.processes import list_descendants
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 from tests.support import WORKLOADS
 from tests.support.waiting import eventually
@@ -95,7 +95,7 @@ class AgentProcess:
         await eventually(f"it says {text}", lambda: text in self.log)
 
     def children(self) -> list[int]:
-        return descendants(self.process.pid) if self.process is not None and self.process.poll() is None else []
+        return list_descendants(self.process.pid) if self.process is not None and self.process.poll() is None else []
 
     def ranks(self) -> list[int]:
         """All that lives below the agent but its fork server."""

@@ -5,7 +5,7 @@ from pathlib import Path
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState
-from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
+from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums, read_best_checkpoint
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.memory_reader import MemoryReader
@@ -59,11 +59,11 @@ def save(run: CheckpointRepository, step: int, link: Attempt, lineage: tuple[Att
 def look(
     s3: Gateway, run: CheckpointRepository, attempt: int = 9, parent: int | None = None, **told: object
 ) -> RunState:
-    watch = RunWatch(config(s3), "boot", run)
+    watch = RunScanner(config(s3), "boot", run)
     watch.directive = Directive(attempt=attempt, run=False, slot=0, parent=parent, **told)  # type: ignore[arg-type]
-    watch.look(attempt)
-    assert watch.seen is not None
-    return watch.seen
+    watch.scan(attempt)
+    assert watch.run_state is not None
+    return watch.run_state
 
 
 def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int) -> bytes:

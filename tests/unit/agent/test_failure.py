@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, FailureKind
-from ciuic_trainer.agent.ranks.exit_cause import describe
+from ciuic_trainer.agent.ranks.exit_cause import describe_failure
 from ciuic_trainer.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
@@ -92,11 +92,13 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
     ],
 )
 def test_the_cause(exit_code: int, lines: list[str], message: str) -> None:
-    assert describe(0, exit_code, lines, 0.0).message == f"rank 0 {message}"
+    assert describe_failure(0, exit_code, lines, 0.0).message == f"rank 0 {message}"
 
 
 def test_equal_failures_are_equal_whatever_their_temporary_files_are_called() -> None:
-    one, other = (describe(0, 1, [f"OSError: 7: '/tmp/{name}/x.c'"], 0.0) for name in ("tmpk3zqv_8w", "tmpab0_dlk9"))
+    one, other = (
+        describe_failure(0, 1, [f"OSError: 7: '/tmp/{name}/x.c'"], 0.0) for name in ("tmpk3zqv_8w", "tmpab0_dlk9")
+    )
     assert one.fingerprint == other.fingerprint == "OSError: #: '/tmp/#/x.c'"
 
 
@@ -106,8 +108,8 @@ def test_what_the_kernel_killed_for_memory_says_so() -> None:
     killed = detect_oom_kill(before, after)
     assert killed is not None
     assert "out of memory at the container's limit of 300 MiB; raise limits.memory" in killed.message
-    assert describe(0, -9, ["step 4"], 0.0, killed).message == f"rank 0 was killed by SIGKILL: {killed.message}"
-    worker = describe(0, 1, ["RuntimeError: DataLoader worker is killed by signal: Killed."], 0.0, killed)
+    assert describe_failure(0, -9, ["step 4"], 0.0, killed).message == f"rank 0 was killed by SIGKILL: {killed.message}"
+    worker = describe_failure(0, 1, ["RuntimeError: DataLoader worker is killed by signal: Killed."], 0.0, killed)
     assert worker.cause.endswith(f"Killed.; a process of this pod was killed: {killed.message}")
 
 
@@ -121,7 +123,7 @@ def test_what_the_kernel_killed_for_memory_says_so() -> None:
 )
 def test_a_container_far_from_its_limit_was_not_killed_for_it(peak_gib: int, where: str) -> None:
     after = MemoryStats(1, 64 << 30, peak_bytes=peak_gib << 30)
-    failure = describe(0, -9, [], 0.0, detect_oom_kill(MemoryStats(0, 64 << 30), after))
+    failure = describe_failure(0, -9, [], 0.0, detect_oom_kill(MemoryStats(0, 64 << 30), after))
     assert failure.cause.startswith(f"out of memory {where}")
     assert failure.kind is (FailureKind.NODE_OUT_OF_MEMORY if peak_gib == 20 else FailureKind.OUT_OF_MEMORY)
 
@@ -156,10 +158,12 @@ def test_a_privileged_container_is_known_among_its_node_s_groups(tmp_path: Path)
 
 
 def test_the_same_failure_has_the_same_fingerprint() -> None:
-    first = describe(0, 1, ["RuntimeError: step 12 at 0x7f00"], 0.0)
-    again = describe(1, 1, ["RuntimeError: step 15 at 0x7e10"], 0.0)
-    another = describe(0, 1, ["RuntimeError: no route"], 0.0)
-    aborted = describe(1, -6, ["RuntimeError: step 17 at 0x7e20", "terminate called without an active exception"], 0.0)
+    first = describe_failure(0, 1, ["RuntimeError: step 12 at 0x7f00"], 0.0)
+    again = describe_failure(1, 1, ["RuntimeError: step 15 at 0x7e10"], 0.0)
+    another = describe_failure(0, 1, ["RuntimeError: no route"], 0.0)
+    aborted = describe_failure(
+        1, -6, ["RuntimeError: step 17 at 0x7e20", "terminate called without an active exception"], 0.0
+    )
     assert first.fingerprint == again.fingerprint == aborted.fingerprint != another.fingerprint
 
 
@@ -179,4 +183,4 @@ def test_the_same_failure_has_the_same_fingerprint() -> None:
     ],
 )
 def test_failure_is_classified_by_the_full_final_error(exit_code: int, lines: list[str], kind: FailureKind) -> None:
-    assert describe(0, exit_code, lines, 0.0).kind is kind
+    assert describe_failure(0, exit_code, lines, 0.0).kind is kind

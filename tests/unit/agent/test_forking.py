@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.ranks.fork_client import Program, plan_preload, program
+from ciuic_trainer.agent.ranks.fork_client import Program, parse_command, plan_preload
 from ciuic_trainer.agent.ranks.script_imports import find_preload
 
 HERE = str(Path(sys.executable).parent)
@@ -58,9 +58,9 @@ def test_programs_of_this_python(tmp_path: Path) -> None:
     script.touch()
     name = Path(sys.executable).name
     run_script = Program("", str(script), ("--steps", "3"))
-    assert program((sys.executable, str(script), "--steps", "3"), os.defpath) == run_script
-    assert program((name, "-u", str(script), "--steps", "3"), HERE) == run_script
-    assert program((name, "-m", "pkg.train", "x"), HERE) == Program("pkg.train", "", ("x",))
+    assert parse_command((sys.executable, str(script), "--steps", "3"), os.defpath) == run_script
+    assert parse_command((name, "-u", str(script), "--steps", "3"), HERE) == run_script
+    assert parse_command((name, "-m", "pkg.train", "x"), HERE) == Program("pkg.train", "", ("x",))
 
 
 @pytest.mark.parametrize(
@@ -77,13 +77,13 @@ def test_programs_of_this_python(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_not_forked(command: tuple[str, ...]) -> None:
-    assert program(command, f"{HERE}:{os.defpath}") is None
+    assert parse_command(command, f"{HERE}:{os.defpath}") is None
 
 
 def test_another_python_is_not_forked(tmp_path: Path) -> None:
     """Of the same program, but with other packages: a virtual environment is known by where its python lies."""
     (tmp_path / "python").symlink_to(sys.executable)
-    assert program(("python", __file__), str(tmp_path)) is None
+    assert parse_command(("python", __file__), str(tmp_path)) is None
 
 
 def test_what_is_imported_for_a_job(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Directive
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
@@ -19,7 +19,7 @@ GIVEN = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REG
 
 def environ(folder: Path, store: StoreConfig | None) -> dict[str, str]:
     config = agent_config(store=store)
-    return Launch(config, GIVEN | {"CIUIC_AGENT_CONFIG": "x"}, folder, folder / "scratch").environ()
+    return Launcher(config, GIVEN | {"CIUIC_AGENT_CONFIG": "x"}, folder, folder / "scratch").build_environ()
 
 
 @pytest.mark.parametrize("store", [None, StoreConfig(bucket="b", prefix="p")])
@@ -33,8 +33,8 @@ def test_the_stores_credentials_are_the_agents_alone(tmp_path: Path, store: Stor
 
 def test_a_rank_knows_what_checkpoints_take_of_the_containers_memory(tmp_path: Path) -> None:
     config = agent_config(memory_tier_bytes=3 << 30, ranks_per_node=2)
-    launch = Launch(config, {}, tmp_path, tmp_path / "scratch")
-    starts = launch.ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
+    launch = Launcher(config, {}, tmp_path, tmp_path / "scratch")
+    starts = launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
     assert [RankEnv.from_environ(start.environ).memory_tier_bytes for start in starts] == [3 << 30] * 2
 
 
@@ -42,34 +42,34 @@ def test_a_rank_that_gets_stuck_in_its_imports_is_seen_to_stand_still(tmp_path: 
     """A script of one's own may never say where it is: that is no standstill."""
     seen = []
     for name, changes in (("trainer", {"training": {}}), ("script", {"training": None, "command": ("true",)})):
-        launch = Launch(agent_config(**changes), {}, tmp_path / name, tmp_path / f"{name}-scratch")
-        (start,) = launch.ranks(Directive(attempt=3, run=True, slot=0, rendezvous="127.0.0.1:1"))
+        launch = Launcher(agent_config(**changes), {}, tmp_path / name, tmp_path / f"{name}-scratch")
+        (start,) = launch.prepare_ranks(Directive(attempt=3, run=True, slot=0, rendezvous="127.0.0.1:1"))
         seen.append(ProgressReader(start.progress_file).read())
     assert seen[0] is not None and (seen[0].phase, seen[0].attempt) == (Phase.INIT, 3)
     assert seen[1] is None
 
 
 def test_a_script_listens_itself_where_its_ranks_meet(tmp_path: Path) -> None:
-    launch = Launch(agent_config(training=None, command=("true",)), {}, tmp_path, tmp_path / "scratch")
-    place = launch.rendezvous()
+    launch = Launcher(agent_config(training=None, command=("true",)), {}, tmp_path, tmp_path / "scratch")
+    place = launch.open_rendezvous()
     host, _, port = place.partition(":")
     with socket.create_server((host, int(port))):
-        assert launch.listener_at(place) is None
+        assert launch.get_listener_fd(place) is None
 
 
 def test_a_place_that_an_earlier_agent_chose_is_not_this_ones(tmp_path: Path) -> None:
-    launch = Launch(agent_config(training={}), {}, tmp_path, tmp_path / "scratch")
-    assert launch.listener_at(launch.rendezvous()) is not None
-    assert launch.listener_at("127.0.0.1:1") is None
+    launch = Launcher(agent_config(training={}), {}, tmp_path, tmp_path / "scratch")
+    assert launch.get_listener_fd(launch.open_rendezvous()) is not None
+    assert launch.get_listener_fd("127.0.0.1:1") is None
 
 
 def test_gloo_meets_where_the_pods_address_is(tmp_path: Path) -> None:
     """In the network of a node its name often stands for 127.0.1.1."""
     config = agent_config()
     own = GIVEN | {"CIUIC_POD_IP": "127.0.0.1"}
-    assert Launch(config, own, tmp_path, tmp_path).environ()["GLOO_SOCKET_IFNAME"] == "lo"
+    assert Launcher(config, own, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "lo"
     given = own | {"GLOO_SOCKET_IFNAME": "eth7"}
-    assert Launch(config, given, tmp_path, tmp_path).environ()["GLOO_SOCKET_IFNAME"] == "eth7"
+    assert Launcher(config, given, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "eth7"
 
 
 @pytest.mark.parametrize(
@@ -94,8 +94,13 @@ def test_threads_fit_the_containers_limit(
 
 def test_the_trainer_keeps_its_memory_in_segments_that_grow_and_a_script_has_its_own_way(tmp_path: Path) -> None:
     name = "PYTORCH_CUDA_ALLOC_CONF"
-    trainer = Launch(agent_config(), {}, tmp_path, tmp_path)
-    assert trainer.environ()[name] == "expandable_segments:True"
-    assert Launch(agent_config(), {name: "backend:native"}, tmp_path, tmp_path).environ()[name] == "backend:native"
-    assert name not in Launch(agent_config(), {"PYTORCH_ALLOC_CONF": "backend:native"}, tmp_path, tmp_path).environ()
-    assert name not in Launch(agent_config(command=("python", "x.py")), {}, tmp_path, tmp_path).environ()
+    trainer = Launcher(agent_config(), {}, tmp_path, tmp_path)
+    assert trainer.build_environ()[name] == "expandable_segments:True"
+    assert (
+        Launcher(agent_config(), {name: "backend:native"}, tmp_path, tmp_path).build_environ()[name] == "backend:native"
+    )
+    assert (
+        name
+        not in Launcher(agent_config(), {"PYTORCH_ALLOC_CONF": "backend:native"}, tmp_path, tmp_path).build_environ()
+    )
+    assert name not in Launcher(agent_config(command=("python", "x.py")), {}, tmp_path, tmp_path).build_environ()

@@ -14,18 +14,18 @@ def test_a_log_that_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     """As while containerd is restarted: the pipe fills up, and writes to it wait."""
     reader, writer = os.pipe()
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(buffer=os.fdopen(writer, "wb", buffering=0)))
-    monkeypatch.setattr(output, "HELD_LINES", 100)
-    monkeypatch.setattr(output, "STUCK_SECONDS", 0.05)
-    log = output._Log()
+    monkeypatch.setattr(output, "MAX_QUEUED_LINES", 100)
+    monkeypatch.setattr(output, "BLOCK_TIMEOUT_SECONDS", 0.05)
+    log = output._LogWriter()
     for number in range(300):
-        log.put(f"line {number} ".encode() + b"x" * 10_000, waits=True)
-    log.put(b"a sentence of the agent", waits=False)
+        log.put(f"line {number} ".encode() + b"x" * 10_000, block=True)
+    log.put(b"a sentence of the agent", block=False)
     with os.fdopen(reader, "rb") as read:
         lines = [read.readline()]
         while not lines[-1].startswith(b"a sentence"):
             lines.append(read.readline())
-        log.finish(60)
-        log.put(b"goes on", waits=True)
+        log.flush(60)
+        log.put(b"goes on", block=True)
         assert read.readline() == b"goes on\n"
     there = len(lines) - 2
     assert [int(line.split()[1]) for line in lines[:-2]] == list(range(there)) and there >= 100
@@ -35,9 +35,9 @@ def test_a_log_that_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_log_that_is_slow_lacks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(buffer=os.fdopen(writer, "wb", buffering=0)))
-    monkeypatch.setattr(output, "HELD_LINES", 100)
-    monkeypatch.setattr(output, "STUCK_SECONDS", 60.0)
-    log, lines = output._Log(), list[bytes]()
+    monkeypatch.setattr(output, "MAX_QUEUED_LINES", 100)
+    monkeypatch.setattr(output, "BLOCK_TIMEOUT_SECONDS", 60.0)
+    log, lines = output._LogWriter(), list[bytes]()
 
     def read() -> None:
         with os.fdopen(reader, "rb") as opened:
@@ -46,6 +46,6 @@ def test_a_log_that_is_slow_lacks_nothing(monkeypatch: pytest.MonkeyPatch) -> No
     reading = threading.Thread(target=read)
     reading.start()
     for number in range(1000):
-        log.put(str(number).encode() + b" " * 10_000, waits=True)
+        log.put(str(number).encode() + b" " * 10_000, block=True)
     reading.join()
     assert [int(line) for line in lines] == list(range(1000))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_trainer.agent.ranks.phase_times import percentile, phase_times
+from ciuic_trainer.agent.ranks.phase_times import percentile, summarize_phase_times
 from ciuic_trainer.ipc import phase_durations, progress
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
@@ -26,7 +26,10 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[
             clock[0] += seconds
             move(writer)
         reader = ProgressReader(tmp_path / "record")
-        return {time.phase: (time.count, time.p99_seconds) for time in phase_times([reader.read_phase_durations()])}
+        return {
+            time.phase: (time.count, time.p99_seconds)
+            for time in summarize_phase_times([reader.read_phase_durations()])
+        }
 
     return after
 
@@ -91,7 +94,7 @@ def test_the_newest_are_kept(told: Callable[..., dict[str, tuple[int, float]]]) 
 
 
 def test_of_many_ranks_the_slowest_is_told_and_the_count_of_one() -> None:
-    (time,) = phase_times([{Phase.INIT: (1, (4.0,))}, {Phase.INIT: (2, (3.0, 5.0))}])
+    (time,) = summarize_phase_times([{Phase.INIT: (1, (4.0,))}, {Phase.INIT: (2, (3.0, 5.0))}])
     assert (time.phase, time.count, time.p99_seconds) == ("init", 2, 5.0)
 
 

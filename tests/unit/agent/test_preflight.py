@@ -36,10 +36,10 @@ def network(tmp_path: Path) -> Path:
 def test_an_interface_of_no_use_is_named_beside_the_others(
     network: Path, interface: str, code: str, sentence: str
 ) -> None:
-    problem = preflight.check(interface, network).problems[0]
+    problem = preflight.run_checks(interface, network).problems[0]
     assert problem.code == code and problem.full_message.startswith(sentence)
 
 
 def test_one_that_is_up_and_none_at_all_are_no_problem(network: Path) -> None:
-    codes = [problem.code for name in ("eth0", None) for problem in preflight.check(name, network).problems]
+    codes = [problem.code for name in ("eth0", None) for problem in preflight.run_checks(name, network).problems]
     assert not [code for code in codes if code.startswith("Interface")]

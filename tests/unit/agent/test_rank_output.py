@@ -4,7 +4,7 @@ import os
 import threading
 from functools import partial
 
-from ciuic_trainer.agent.ranks.output import RankOutput, shown
+from ciuic_trainer.agent.ranks.output import RankOutput, render_line
 from tests.support.waiting import eventually
 
 
@@ -13,23 +13,23 @@ def test_a_reader_may_take_any_time_for_the_last_lines() -> None:
     output = RankOutput(reader)
     os.write(writer, b"Traceback\nKeyError")
     os.close(writer)
-    count, lines = output.printed(), output.lines()
-    assert count == len(b"Traceback\nKeyError") and not output.told(count)
+    count, lines = output.count_written_bytes(), output.read_lines()
+    assert count == len(b"Traceback\nKeyError") and not output.has_processed(count)
     for line in (b"Traceback", b"KeyError"):
-        assert next(lines) == line and not output.told(count), "it is not done with this one"
-    assert list(lines) == [] and output.told(count) and output.printed() == count
+        assert next(lines) == line and not output.has_processed(count), "it is not done with this one"
+    assert list(lines) == [] and output.has_processed(count) and output.count_written_bytes() == count
 
 
 def test_what_another_process_prints_on_is_not_waited_for() -> None:
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"KeyError\n")
-    count, lines = output.printed(), output.lines()
+    count, lines = output.count_written_bytes(), output.read_lines()
     assert next(lines) == b"KeyError"
     for _ in range(2):
         os.write(writer, b"I live\n")
         assert next(lines) == b"I live"
-        assert output.told(count) and not output.told(output.printed())
+        assert output.has_processed(count) and not output.has_processed(output.count_written_bytes())
     os.close(writer)
     assert list(lines) == []
 
@@ -38,9 +38,9 @@ async def test_nor_is_the_end_of_a_line_that_another_process_holds_open() -> Non
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"17 %")
-    thread = threading.Thread(target=list, args=(output.lines(),))
+    thread = threading.Thread(target=list, args=(output.read_lines(),))
     thread.start()
-    await eventually("the reader waits for more", lambda: output.told(4))
+    await eventually("the reader waits for more", lambda: output.has_processed(4))
     os.close(writer)
     thread.join()
 
@@ -49,7 +49,9 @@ async def test_a_progress_bar_is_told_before_its_line_ends() -> None:
     """That may be at the end of an epoch, and log rules wait for less."""
     reader, writer = os.pipe()
     bars: list[str] = []
-    thread = threading.Thread(target=list, args=(RankOutput(reader).lines(lambda bar: bars.append(shown(bar))),))
+    thread = threading.Thread(
+        target=list, args=(RankOutput(reader).read_lines(lambda bar: bars.append(render_line(bar))),)
+    )
     thread.start()
     for step in range(3):
         os.write(writer, b"\r %d/100" % step)

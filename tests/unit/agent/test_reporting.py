@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from ciuic_trainer.agent.ranks.reporting import Start, start_of
+from ciuic_trainer.agent.ranks.reporting import StartupStage, find_startup_stage
 from ciuic_trainer.ipc import progress
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
@@ -14,7 +14,7 @@ def test_the_rank_that_is_the_furthest_behind_counts(tmp_path: Path) -> None:
         progress.create(file)
     readers = [ProgressReader(file) for file in files]
     quick, slow = (ProgressWriter(file, 2) for file in files)
-    seen = [start_of(readers, 7)]
+    seen = [find_startup_stage(readers, 7)]
     moves: tuple[Callable[[], None], ...] = (
         lambda: quick.restored(7),
         lambda: quick.enter(Phase.COMPILE),
@@ -26,13 +26,13 @@ def test_the_rank_that_is_the_furthest_behind_counts(tmp_path: Path) -> None:
     )
     for move in moves:
         move()
-        seen.append(start_of(readers, 7))
-    assert seen == [Start.LOADS] * 5 + [Start.COMPUTES] + [Start.TRAINS] * 2
+        seen.append(find_startup_stage(readers, 7))
+    assert seen == [StartupStage.LOADING] * 5 + [StartupStage.FIRST_STEP] + [StartupStage.TRAINING] * 2
 
 
 def test_a_script_that_says_nothing_is_not_waited_for(tmp_path: Path) -> None:
     progress.create(tmp_path / "rank")
     reader = ProgressReader(tmp_path / "rank")
-    assert start_of([reader], 0) is Start.TRAINS
+    assert find_startup_stage([reader], 0) is StartupStage.TRAINING
     ProgressWriter(tmp_path / "rank", 1, phase=Phase.SCRIPT)
-    assert start_of([reader], 0) is Start.TRAINS
+    assert find_startup_stage([reader], 0) is StartupStage.TRAINING

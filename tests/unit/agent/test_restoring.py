@@ -8,22 +8,22 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.checkpoints import pod_tier, restorer
-from ciuic_trainer.agent.checkpoints.restorer import Restoring
+from ciuic_trainer.agent.checkpoints.restorer import Restorer
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.support.waiting import eventually
 
 
 async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes: list[Exception | None] = [StoreUnreachableError("bucket b does not answer")]
-    monkeypatch.setattr(pod_tier, "fetch", lambda *_: outcomes[0])
-    monkeypatch.setattr(restorer, "FETCH_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: outcomes[0])
+    monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.0)
     with ThreadPoolExecutor(1) as threads:
-        restore = Restoring(None, threads, lambda: None)
-        assert restore.waiting(time.monotonic()) is None
+        restore = Restorer(None, threads, lambda: None)
+        assert restore.get_delay(time.monotonic()) is None
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
-        await eventually("it waits", lambda: restore.waiting(time.monotonic()) is not None)
-        waits = restore.waiting(time.monotonic() + 90.0)
-        assert waits is not None and waits.seconds >= 90.0 and restore.failed is None
+        await eventually("it waits", lambda: restore.get_delay(time.monotonic()) is not None)
+        waits = restore.get_delay(time.monotonic() + 90.0)
+        assert waits is not None and waits.seconds >= 90.0 and restore.checkpoint_failure is None
         assert waits.message == "checkpoint 10.a1 is waited for; the last try ended with: bucket b does not answer"
         outcomes[0] = None
 
@@ -32,19 +32,19 @@ async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: p
             return restore.restored is not None
 
         await eventually("it is there", is_restored)
-        assert restore.waiting(time.monotonic()) is None
+        assert restore.get_delay(time.monotonic()) is None
 
 
 async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pods beside it wait, and nobody would know for whom."""
     arrived = threading.Event()
-    monkeypatch.setattr(pod_tier, "fetch", lambda *_: (arrived.wait(60), None)[1])
+    monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: (arrived.wait(60), None)[1])
     with ThreadPoolExecutor(1) as threads:
-        restore = Restoring(None, threads, lambda: None)
+        restore = Restorer(None, threads, lambda: None)
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
-        assert restore.waiting(time.monotonic() + 590.0) is None
-        waits = restore.waiting(time.monotonic() + 610.0)
+        assert restore.get_delay(time.monotonic() + 590.0) is None
+        waits = restore.get_delay(time.monotonic() + 610.0)
         assert waits is not None and waits.seconds >= 600.0 and "still on its way" in waits.message
         arrived.set()
         await eventually("it is there", lambda: restore.restored is not None)
-        assert restore.waiting(time.monotonic() + 610.0) is None
+        assert restore.get_delay(time.monotonic() + 610.0) is None

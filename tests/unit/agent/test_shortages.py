@@ -4,18 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_trainer.agent.health.resource_pressure import Room, Volume, rooms, told
+from ciuic_trainer.agent.health.resource_pressure import Headroom, Volume, compute_headroom, update_warnings
 from ciuic_trainer.system.cgroup_memory import MemoryStats
 
 GIB = 2**30
 
 
 def short(memory: MemoryStats, *volumes: Volume) -> tuple[str, ...]:
-    return tuple(told({}, rooms(memory, volumes)).values())
+    return tuple(update_warnings({}, compute_headroom(memory, volumes)).values())
 
 
 def volume(path: str, free: float, size: float = 100.0, of_node: bool = False) -> Volume:
-    return Volume(path=path, free_bytes=int(free * GIB), size_bytes=int(size * GIB), of_node=of_node)
+    return Volume(path=path, free_bytes=int(free * GIB), size_bytes=int(size * GIB), is_node_disk=of_node)
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,9 @@ def test_each_sentence_has_the_value_and_the_remedy() -> None:
 
 def test_small_files_use_up_a_volume_that_has_room() -> None:
     def full(free_files: int, files: int, of_node: bool = False) -> tuple[str, ...]:
-        return short(MemoryStats(), replace(volume("/out", 90, of_node=of_node), free_files=free_files, files=files))
+        return short(
+            MemoryStats(), replace(volume("/out", 90, of_node=of_node), free_inodes=free_files, total_inodes=files)
+        )
 
     assert full(40, 1000) == ("has room for 40 more files (inodes) in /out; remove some there",)
     assert full(100, 1000, of_node=True) == (
@@ -58,7 +60,7 @@ def test_small_files_use_up_a_volume_that_has_room() -> None:
 
 def test_it_is_over_when_a_good_deal_is_free_and_the_words_stay_till_then() -> None:
     def after(known: dict[str, str], left: float) -> dict[str, str]:
-        return told(known, [Room(what="/out", left=left, sentence=f"{left:.0%} left")])
+        return update_warnings(known, [Headroom(resource="/out", free_fraction=left, message=f"{left:.0%} left")])
 
     first = after({}, 0.04)
     assert first == {"/out": "4% left"}

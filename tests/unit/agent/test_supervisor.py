@@ -8,53 +8,63 @@ import pytest
 
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 from ciuic_trainer.agent import supervisor
-from ciuic_trainer.agent.ranks.processes import Rank, Ranks
-from ciuic_trainer.agent.supervisor import ASKED_SECONDS, RANKS_GONE_SECONDS, Adopt, Exit, Facts, Kill, Local
+from ciuic_trainer.agent.ranks.processes import RankProcess, RankProcesses
+from ciuic_trainer.agent.supervisor import (
+    KILL_TIMEOUT_SECONDS,
+    UPLOAD_REQUEST_WAIT_SECONDS,
+    Adopt,
+    Exit,
+    Facts,
+    Kill,
+    SupervisorState,
+)
 
 NEXT = Directive(attempt=2, run=False, slot=0)
 
 
 def test_ranks_that_outlive_kill_for_long_are_said_until_they_are_gone() -> None:
-    local = Local(attempt=1, state=AgentState.RUNNING, started=1, since=-500.0)
+    local = SupervisorState(attempt=1, state=AgentState.RUNNING, started_attempt=1, since=-500.0)
     for alive in (Facts(ranks_alive=1), Facts(leftovers=1)):
         killing, effects = supervisor.step(local, NEXT, alive, 0.0)
         assert (killing.state, effects, killing.ranks_remain) == (AgentState.KILLING, (Kill(),), False)
-        killing, _ = supervisor.step(killing, NEXT, alive, RANKS_GONE_SECONDS)
+        killing, _ = supervisor.step(killing, NEXT, alive, KILL_TIMEOUT_SECONDS)
         assert not killing.ranks_remain
-        killing, effects = supervisor.step(killing, NEXT, alive, RANKS_GONE_SECONDS + 1)
+        killing, effects = supervisor.step(killing, NEXT, alive, KILL_TIMEOUT_SECONDS + 1)
         assert killing.ranks_remain and effects == (Kill(),), "it is tried on"
-        gone, effects = supervisor.step(killing, NEXT, Facts(), RANKS_GONE_SECONDS + 2)
+        gone, effects = supervisor.step(killing, NEXT, Facts(), KILL_TIMEOUT_SECONDS + 2)
         assert (gone.ranks_remain, gone.attempt, effects) == (False, 2, (Adopt(2),))
 
 
 def test_the_end_of_a_job_waits_for_uploads_for_as_long_as_the_operator_says() -> None:
     ends = Directive(attempt=1, run=False, slot=0, finish=True, grace_seconds=300)
-    local, effects = supervisor.step(Local(attempt=1, started=1), ends, Facts(uploads_done=False), 0.0)
+    local, effects = supervisor.step(
+        SupervisorState(attempt=1, started_attempt=1), ends, Facts(uploads_done=False), 0.0
+    )
     assert effects == () == supervisor.step(local, ends, Facts(uploads_done=False), 299.0)[1]
     assert supervisor.step(local, ends, Facts(uploads_done=False), 301.0)[1] == (Exit(),)
     assert supervisor.step(local, ends, Facts(), 1.0)[1] == (Exit(),)
 
 
 def test_an_agent_that_ends_may_still_be_asked_for_what_memory_alone_holds() -> None:
-    local = Local(attempt=1, started=1, terminated=10.0)
-    assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + ASKED_SECONDS / 2)[1] == ()
-    assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + ASKED_SECONDS)[1] == (
+    local = SupervisorState(attempt=1, started_attempt=1, terminated_at=10.0)
+    assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + UPLOAD_REQUEST_WAIT_SECONDS / 2)[1] == ()
+    assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + UPLOAD_REQUEST_WAIT_SECONDS)[1] == (
         Exit(code=TERMINATED_EXIT_CODE),
     )
     assert supervisor.step(local, NEXT, Facts(), 10.0)[1] == (Exit(code=TERMINATED_EXIT_CODE),)
     killed = replace(local, state=AgentState.STOPPING)  # ranks that did not stop within their grace
     ended, effects = supervisor.step(killed, NEXT, Facts(unsaved=True), 40.0)
-    assert effects == () == supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + ASKED_SECONDS / 2)[1]
-    assert supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + ASKED_SECONDS)[1] == (
+    assert effects == () == supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + UPLOAD_REQUEST_WAIT_SECONDS / 2)[1]
+    assert supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + UPLOAD_REQUEST_WAIT_SECONDS)[1] == (
         Exit(code=TERMINATED_EXIT_CODE),
     )
 
 
 def test_the_ranks_themselves_are_among_what_does_not_end() -> None:
     """One that the kernel holds lives on under the agent, as what ranks left behind does."""
-    ranks = Ranks()
-    ranks.members = {0: Rank(rank=0, pid=4_000_001), 1: Rank(rank=1, pid=4_000_002, reaped_code=-9)}
-    assert ranks.living()[:1] == [4_000_001] and 4_000_002 not in ranks.living()
+    ranks = RankProcesses()
+    ranks.members = {0: RankProcess(rank=0, pid=4_000_001), 1: RankProcess(rank=1, pid=4_000_002, reaped_code=-9)}
+    assert ranks.list_pids()[:1] == [4_000_001] and 4_000_002 not in ranks.list_pids()
 
 
 def test_who_ended_first_is_told_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,10 +72,10 @@ def test_who_ended_first_is_told_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "waitpid", lambda *_: (0, 0))
     held = SimpleNamespace(ended=False, told=lambda _: True)
     read = SimpleNamespace(ended=True)
-    ranks = Ranks()
+    ranks = RankProcesses()
     ranks.members = {
-        0: Rank(rank=0, pid=4_000_001, reaped_code=1, ended_at=10.05, output=read),  # type: ignore[arg-type]
-        1: Rank(rank=1, pid=4_000_002, reaped_code=3, ended_at=10.0, output=held),  # type: ignore[arg-type]
+        0: RankProcess(rank=0, pid=4_000_001, reaped_code=1, exited_at=10.05, output=read),  # type: ignore[arg-type]
+        1: RankProcess(rank=1, pid=4_000_002, reaped_code=3, exited_at=10.0, output=held),  # type: ignore[arg-type]
     }
     assert ranks.reap(10.1) == []
     assert [rank.rank for rank in ranks.reap(11.0)] == [1, 0]

@@ -4,13 +4,13 @@ import os
 import signal
 
 if __name__ == "__main__":
-    asked_to_end: list[int] = []
+    early_signals: list[int] = []
     # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
-    signal.signal(signal.SIGTERM, lambda number, _: asked_to_end.append(number))
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
 
-    from .bootstrap import begin
+    from .bootstrap import set_up_agent
 
-    beginning = begin(os.environ.copy())
+    setup = set_up_agent(os.environ.copy())
     from .main import main
 
-    main(beginning, asked_to_end)
+    main(setup, early_signals)

@@ -8,19 +8,19 @@ from pathlib import Path
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.messages import AGENT_RESTARTED, RANKS_REMAIN, AgentFailure, AgentState, Directive
 from ciuic_trainer.agent.data.cache import ShardCache
-from ciuic_trainer.agent.data.prefetcher import Preload
-from ciuic_trainer.agent.diagnostics.recorder import Witness
-from ciuic_trainer.agent.health.gpu import GpuWatch
-from ciuic_trainer.agent.ranks.group import LocalRanks
-from ciuic_trainer.agent.util.attempt_marker import Marker
+from ciuic_trainer.agent.data.prefetcher import Prefetcher
+from ciuic_trainer.agent.diagnostics.recorder import DiagnosticsRecorder
+from ciuic_trainer.agent.health.gpu import GpuMonitor
+from ciuic_trainer.agent.ranks.group import RankGroup
+from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
 from ciuic_trainer.agent.util.threads import Wakeup
 from ciuic_trainer.ipc import messages
 from ciuic_trainer.storage.s3 import Store
 
 from . import supervisor
-from .bootstrap import Beginning
+from .bootstrap import AgentSetup
 from .checkpoint_coordinator import CheckpointCoordinator
-from .log_upload import LogUpload
+from .log_upload import LogUploader
 from .pod_state import PodState
 from .ranks import shm_cleanup
 from .readiness import Readiness
@@ -34,15 +34,15 @@ class AttemptRunner:
 
     def __init__(
         self,
-        beginning: Beginning,
+        setup: AgentSetup,
         pod: PodState,
         checkpoints: CheckpointCoordinator,
         *,
-        marker: Marker,
+        marker: AttemptMarker,
         threads: Executor,
         wakeup: Wakeup,
     ) -> None:
-        config, launch = pod.config, pod.launch
+        config, launcher = pod.config, pod.launcher
         self._pod = pod
         self._checkpoints = checkpoints
         self._marker = marker
@@ -50,28 +50,30 @@ class AttemptRunner:
         self._start_failure: AgentFailure | None = None
         self.rendezvous: str | None = None
         """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
-        self.ranks = LocalRanks(launch, beginning.fork_server, wakeup.set, wakeup.set_threadsafe)
+        self.ranks = RankGroup(launcher, setup.fork_server, wakeup.set, wakeup.set_threadsafe)
         self.readiness = Readiness(config.interface, threads, wakeup.set)
-        self.gpus = GpuWatch(wakeup.set_threadsafe)
-        self.diagnostics = Witness(checkpoints.store, launch.evidence_folder, threads, wakeup.set, self.gpus.evidence)
-        self._prefetcher: Preload | None = None
-        self._log_uploader: LogUpload | None = None
+        self.gpus = GpuMonitor(wakeup.set_threadsafe)
+        self.diagnostics = DiagnosticsRecorder(
+            checkpoints.store, launcher.diagnostics_dir, threads, wakeup.set, self.gpus.get_diagnostics
+        )
+        self._prefetcher: Prefetcher | None = None
+        self._log_uploader: LogUploader | None = None
         if config.store is not None:
-            cache_dir = beginning.environ.get(CACHE_ENV)
+            cache_dir = setup.environ.get(CACHE_ENV)
             cache = ShardCache(Path(cache_dir) / "ciuic-tokens", config.cache_bytes) if cache_dir else None
-            self._prefetcher = Preload(config.store, cache)
-            if checkpoints.store is not None and launch.log_files:
-                self._log_uploader = LogUpload(Store(config.store), config.store.prefix, launch.log_folder)
+            self._prefetcher = Prefetcher(config.store, cache)
+            if checkpoints.store is not None and launcher.trackers:
+                self._log_uploader = LogUploader(Store(config.store), config.store.prefix, launcher.log_dir)
                 self._log_uploader.start()
 
     def observe(self) -> Facts:
         """Collect the facts that the supervisor needs for its next step."""
         processes, restorer = self.ranks.processes, self._checkpoints.restorer
         return Facts(
-            ranks_alive=processes.alive(),
-            leftovers=len(processes.left_over()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
+            ranks_alive=processes.count_alive(),
+            leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
             restored=restorer.restored,
-            restore_failed=restorer.failed is not None or self.setup_failure is not None,
+            restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and self._checkpoints.are_uploads_done(),
             unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
             importing=self.ranks.is_importing(time.monotonic()),
@@ -99,13 +101,13 @@ class AttemptRunner:
             case messages.CheckpointWritten():
                 self._checkpoints.handle_checkpoint_written()
             case messages.ProfileWritten():
-                directory = self._pod.launch.folder(self._pod.local.attempt)
+                directory = self._pod.launcher.get_attempt_dir(self._pod.local.attempt)
                 self.diagnostics.upload_profile(directory / Path(message.name).name)
             case messages.RestoreFailed():
-                self._checkpoints.restorer.fail(message.failure)
+                self._checkpoints.restorer.record_failure(message.failure)
                 self._wakeup.set()
             case _:
-                self.ranks.hear(message)
+                self.ranks.handle_message(message)
                 self._wakeup.set()
 
     def collect_diagnostics(self) -> None:
@@ -114,24 +116,28 @@ class AttemptRunner:
         if directive is None or directive.attempt != attempt or not self.ranks.processes.members:
             return
         if directive.diagnostics_request_id:
-            self.diagnostics.ask(attempt, directive.diagnostics_request_id, directive.slot, self.ranks.subjects)
+            self.diagnostics.record_stall(
+                attempt, directive.diagnostics_request_id, directive.slot, self.ranks.describe_ranks
+            )
         if directive.finish or directive.stop:
             return  # the ranks are killed on purpose, which must not hide the diagnostics of an earlier stall
         if self.find_failure(time.monotonic()) is not None:
-            self.diagnostics.keep(attempt, directive.slot, self.ranks.subjects)
+            self.diagnostics.record_failure(attempt, directive.slot, self.ranks.describe_ranks)
 
     def flush_artifacts(self) -> bool:
         """Trigger the final log upload once the ranks have exited, without blocking.
 
         Returns whether all uploads of logs, profiles and diagnostics have ended, successfully or not.
         """
-        logs_done = self._log_uploader is None or self._log_uploader.done(writing=self.ranks.processes.alive() > 0)
-        return logs_done and self.diagnostics.done()
+        logs_done = self._log_uploader is None or self._log_uploader.poll_flush(
+            writing=self.ranks.processes.count_alive() > 0
+        )
+        return logs_done and self.diagnostics.is_done()
 
     @property
     def setup_failure(self) -> AgentFailure | None:
         """The local problem, if any, that prevented this pod from restoring or from starting its ranks."""
-        return self._checkpoints.restorer.broken or self._start_failure
+        return self._checkpoints.restorer.pod_failure or self._start_failure
 
     def find_failure(self, now: float) -> AgentFailure | None:
         """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds."""
@@ -139,9 +145,9 @@ class AttemptRunner:
         if pod.interrupted_attempt and pod.interrupted_attempt == pod.local.attempt:
             return AgentFailure(reason=AGENT_RESTARTED, message="the agent restarted; it may have run out of memory")
         if pod.local.ranks_remain:
-            pids = self.ranks.processes.living()
+            pids = self.ranks.processes.list_pids()
             return AgentFailure(reason=RANKS_REMAIN, message=f"processes {pids[:20]} did not exit after SIGKILL")
-        return self.setup_failure or self.ranks.failure(now)
+        return self.setup_failure or self.ranks.find_failure(now)
 
     def _is_stopping(self) -> bool:
         if self._pod.is_terminating:
@@ -157,14 +163,14 @@ class AttemptRunner:
         def is_waiting_to_start() -> bool:
             return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
 
-        self.ranks.begin()
-        shm_cleanup.clear()
-        self.gpus.begin()
+        self.ranks.begin_attempt()
+        shm_cleanup.remove_unused_segments()
+        self.gpus.begin_attempt()
         self._checkpoints.begin_attempt()
         self._start_failure = None
         pod.interrupted_attempt = 0
-        self.rendezvous = pod.launch.rendezvous()
-        self.readiness.begin(pod.get_tiers(), is_waiting_to_start)
+        self.rendezvous = pod.launcher.open_rendezvous()
+        self.readiness.begin_attempt(pod.get_tiers(), is_waiting_to_start)
 
     def _start_ranks(self, directive: Directive) -> None:
         try:
@@ -172,7 +178,7 @@ class AttemptRunner:
             self._marker.write(directive.attempt)
             count = self.ranks.start(directive)
             if self._prefetcher is not None:
-                self._prefetcher.follow(self._pod.launch.data_folder(directive.attempt))
+                self._prefetcher.serve_directory(self._pod.launcher.get_data_dir(directive.attempt))
         except (OSError, RuntimeError) as error:  # RuntimeError means that a thread could not be created
             message = f"the ranks could not be started: {error}"
             logger.error(message)

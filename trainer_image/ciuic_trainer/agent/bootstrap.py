@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ciuic_api.wire import agent_config
 from ciuic_trainer.agent.ranks.fork_client import ForkServer
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.system.redaction import register_environment
 
 from .ranks import processes
@@ -15,19 +15,19 @@ from .util import log
 
 
 @dataclass(frozen=True)
-class Beginning:
+class AgentSetup:
     """The configuration and resources that are set up before the rest of the agent is imported."""
 
     config: agent_config.AgentConfig
     environ: Mapping[str, str]
-    memory: Path
+    memory_dir: Path
     """The directory of the memory tier, which holds the in-memory checkpoints."""
-    launch: Launch
+    launcher: Launcher
     fork_server: ForkServer | None
     """The running fork server, or None if ranks are started by exec."""
 
 
-def begin(environ: Mapping[str, str]) -> Beginning:
+def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     """Read the agent's configuration, set up the process and start the fork server. Exits if there is no configuration."""
     text = environ.get(agent_config.ENV)
     if text is None:
@@ -38,8 +38,8 @@ def begin(environ: Mapping[str, str]) -> Beginning:
     processes.become_subreaper()
     if config.disable_transparent_huge_pages:
         processes.disable_transparent_huge_pages()
-    memory = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
-    memory.mkdir(parents=True, exist_ok=True)
-    scratch = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
-    launch = Launch(config, environ, memory, scratch)
-    return Beginning(config, environ, memory, launch, launch.fork_server())
+    memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
+    memory_dir.mkdir(parents=True, exist_ok=True)
+    scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or "/tmp/ciuic")
+    launcher = Launcher(config, environ, memory_dir, scratch_dir)
+    return AgentSetup(config, environ, memory_dir, launcher, launcher.start_fork_server())

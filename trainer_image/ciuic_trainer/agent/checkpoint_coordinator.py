@@ -7,14 +7,14 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, AgentState, Directive, Tier, UploadState
-from ciuic_trainer.agent.checkpoints.restorer import Restoring
-from ciuic_trainer.agent.checkpoints.run_scanner import RunWatch
-from ciuic_trainer.agent.checkpoints.upload_context import Orders
-from ciuic_trainer.agent.checkpoints.uploader import Uploads
+from ciuic_trainer.agent.checkpoints.restorer import Restorer
+from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
+from ciuic_trainer.agent.checkpoints.upload_context import UploadContext
+from ciuic_trainer.agent.checkpoints.uploader import Uploader
 from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import Neighbours
-from ciuic_trainer.agent.peers.replicator import Copies
-from ciuic_trainer.agent.util.threads import Wakeup, in_thread
+from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
+from ciuic_trainer.agent.peers.replicator import Replicator
+from ciuic_trainer.agent.util.threads import Wakeup, run_in_thread
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store, StoreRejectedError
 
@@ -38,18 +38,18 @@ class CheckpointCoordinator:
         self._lineage_attempt = 0
         """The attempt whose lineage the memory tier and the uploader follow."""
         self.store, store_error = _open_store(pod)
-        self.scanner = RunWatch(pod.config, pod.boot_id, self.store, store_error)
-        self.restorer = Restoring(self.store, threads, on_change)
-        self.replicator = Copies(pod.config, pod.launch)
-        self.peers = Neighbours(tls.make(), pod.launch.address, self.replicator)
-        self._uploader: Uploads | None = None
+        self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
+        self.restorer = Restorer(self.store, threads, on_change)
+        self.replicator = Replicator(pod.config, pod.launcher)
+        self.peers = PeerMonitor(tls.create_identity(), pod.launcher.address, self.replicator)
+        self._uploader: Uploader | None = None
         if self.store is not None:
-            self._uploader = Uploads(
-                run=self.store,
-                world_size=pod.launch.world_size,
+            self._uploader = Uploader(
+                repository=self.store,
+                world_size=pod.launcher.world_size,
                 claim=self.scanner.claim,
                 owns=self.scanner.owns,
-                committing=self._invalidate_scan,
+                on_commit=self._invalidate_scan,
                 deletion_seconds=DELETION_CONFIRMATION_SECONDS,
             )
             self._uploader.start()
@@ -58,25 +58,25 @@ class CheckpointCoordinator:
         """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""
         if changed:
             self._scan_requested.set()
-        self.replicator.hear(directive)
-        self.peers.know(directive.peers)
+        self.replicator.apply_directive(directive)
+        self.peers.set_peers(directive.peers)
         is_current = directive.attempt == self._pod.local.attempt
         if is_current:
             self.scanner.directive = directive
         if self._uploader is None:
             return
         if is_current:
-            self._uploader.confirm(directive.attempt, directive.keep, time.monotonic())
+            self._uploader.confirm_attempt(directive.attempt, directive.keep, time.monotonic())
         tip = directive.attempt if is_current else directive.parent
         if self.has_uploads_to_resume() and tip is not None:
             self._assign_uploads(directive, tip, confirmed_at=-math.inf)
         if directive.save is not None:
-            self._uploader.save(directive.save)
+            self._uploader.request_upload(directive.save)
 
     def begin_attempt(self) -> None:
         """Clear the restore result, stop replicating the previous attempt and request a new scan."""
-        self.restorer.forget()
-        self.replicator.end()
+        self.restorer.reset()
+        self.replicator.end_attempt()
         self.scanner.directive = self._pod.directive
         self._scan_requested.set()
 
@@ -87,8 +87,8 @@ class CheckpointCoordinator:
         self._lineage_attempt = directive.attempt
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
-        pod_tier.discard_dead_branches(self._pod.get_tiers(), directive)
-        self.replicator.begin(directive)
+        pod_tier.discard_off_lineage(self._pod.get_tiers(), directive)
+        self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
         """Start loading the directive's checkpoint into the memory tier in the background."""
@@ -100,27 +100,27 @@ class CheckpointCoordinator:
 
         read_from_peer = None
         if directive.restore.tier == Tier.PEER and directive.token:  # there is no token if replication is disabled
-            peer = self.peers.listener_of(self.replicator.keeper(directive))
+            peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
             read_from_peer = functools.partial(read_shard, peer, directive.token, checkpoint, is_needed)
         self.restorer.start(checkpoint, self._pod.get_tiers(), is_needed, read_from_peer)
 
     def handle_checkpoint_written(self) -> None:
         """Wake replication and upload after a rank has written a checkpoint."""
-        self.peers.ask_soon()
+        self.peers.ping_now()
         if self._uploader is not None:
             self._uploader.wake()
 
     def get_upload_state(self) -> UploadState:
         """Return the progress of checkpoint uploads."""
-        return self._uploader.state() if self._uploader is not None else UploadState()
+        return self._uploader.get_state() if self._uploader is not None else UploadState()
 
     def are_uploads_done(self) -> bool:
         """Return whether the uploader has finished all work assigned to it."""
-        return self._uploader is None or self._uploader.done()
+        return self._uploader is None or self._uploader.is_done()
 
     def has_unsaved_checkpoint(self) -> bool:
         """Return whether memory holds a checkpoint that the operator may still request for upload."""
-        return self._uploader is not None and self._uploader.unsaved()
+        return self._uploader is not None and self._uploader.has_unsaved_snapshot()
 
     def has_uploads_to_resume(self) -> bool:
         """Return whether the container has restarted and the uploader still needs a directive to resume its work."""
@@ -130,7 +130,7 @@ class CheckpointCoordinator:
         """On slot 0, scan the run in S3 whenever an attempt is waiting to start. This runs until it is canceled."""
         while True:
             if self._should_scan():
-                await in_thread(self._threads, functools.partial(self.scanner.look, self._pod.local.attempt))
+                await run_in_thread(self._threads, functools.partial(self.scanner.scan, self._pod.local.attempt))
                 self._on_change()
             await self._scan_requested.wait_and_clear(SCAN_INTERVAL_SECONDS)
 
@@ -142,13 +142,13 @@ class CheckpointCoordinator:
 
     def _invalidate_scan(self) -> None:
         """Repeat the scan, so that a waiting attempt can restore a checkpoint that was committed after the last scan."""
-        self.scanner.outdate()
+        self.scanner.invalidate()
         self._scan_requested.set_threadsafe()
 
     def _assign_uploads(self, directive: Directive, tip: int, *, confirmed_at: float) -> None:
         if self._uploader is None:
             return
-        orders = Orders(
+        context = UploadContext(
             attempt=tip,
             slot=directive.slot,
             lineage=directive.lineage,
@@ -156,7 +156,7 @@ class CheckpointCoordinator:
             keep=directive.keep,
             confirmed_at=confirmed_at,
         )
-        self._uploader.order(orders)
+        self._uploader.set_context(context)
 
 
 def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
@@ -169,5 +169,5 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
     except StoreRejectedError as error:
         return None, str(error)
     return CheckpointRepository(
-        store, config.prefix, world_size=pod.launch.world_size, compatibility_key=pod.config.compatibility_key
+        store, config.prefix, world_size=pod.launcher.world_size, compatibility_key=pod.config.compatibility_key
     ), ""

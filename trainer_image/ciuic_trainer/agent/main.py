@@ -10,35 +10,35 @@ from pathlib import Path
 from ciuic_api.wire import agent_config
 from ciuic_trainer.system.redaction import redact_bytes
 
-from .bootstrap import Beginning
-from .operator_client import HubClient
+from .bootstrap import AgentSetup
+from .operator_client import OperatorClient
 from .runtime import Runtime
 from .util import log
 
 logger = logging.getLogger(__name__)
 
-LAST_WORD_SECONDS = 1.0
-AGAIN_SECONDS = 5.0
+FLUSH_TIMEOUT_SECONDS = 1.0
+RETRY_SECONDS = 5.0
 TERMINATION_LOG = Path("/dev/termination-log")
 
 
-async def serve(beginning: Beginning, token: Path, asked_to_end: Sequence[int]) -> int:
+async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int]) -> int:
     """Run the agent until it must exit, send a final report and return the exit code."""
-    runtime = Runtime(beginning)
-    hub = HubClient(beginning.config, token, runtime.reporter.build_report, runtime.handle_directive)
-    connection = asyncio.create_task(stay_connected(hub))
+    runtime = Runtime(setup)
+    client = OperatorClient(setup.config, token_path, runtime.reporter.build_report, runtime.handle_directive)
+    connection = asyncio.create_task(maintain_connection(client))
     try:
-        code = await runtime.run(hub.changed, asked_to_end)
-        await hub.last_word(LAST_WORD_SECONDS)
+        code = await runtime.run(client.request_report, early_signals)
+        await client.send_final_report(FLUSH_TIMEOUT_SECONDS)
         return code
     finally:
         connection.cancel()
 
 
-async def stay_connected(hub: HubClient) -> None:
+async def maintain_connection(client: OperatorClient) -> None:
     """Restart the operator client after an unexpected error, so that a bug cannot disconnect the pod permanently."""
     while True:
-        task = asyncio.create_task(hub.run())
+        task = asyncio.create_task(client.run())
         try:
             await asyncio.wait({task})
         finally:
@@ -46,7 +46,7 @@ async def stay_connected(hub: HubClient) -> None:
         error = task.exception()
         if error is not None:
             logger.error("the connection to the operator failed with an unexpected error", exc_info=error)
-        await asyncio.sleep(AGAIN_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 def redact_termination_message(path: Path) -> None:
@@ -55,17 +55,17 @@ def redact_termination_message(path: Path) -> None:
         path.write_bytes(redact_bytes(path.read_bytes()))
 
 
-def main(beginning: Beginning, asked_to_end: Sequence[int] = ()) -> None:
+def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
     """Run the agent and exit the process. `early_signals` collects any SIGTERM that arrives before the main loop starts."""
-    token = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
+    token_path = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
     code = 1
     try:
         # asyncio.run would wait for worker threads at exit, and a DNS lookup can block one for a minute.
-        code = asyncio.new_event_loop().run_until_complete(serve(beginning, token, asked_to_end))
+        code = asyncio.new_event_loop().run_until_complete(serve(setup, token_path, early_signals))
     except Exception:
         logger.exception("the agent failed with an unexpected error")
     finally:
         redact_termination_message(TERMINATION_LOG)
         # Exit without joining threads, which may be blocked in S3 requests.
-        log.finish(LAST_WORD_SECONDS)
+        log.flush(FLUSH_TIMEOUT_SECONDS)
         os._exit(code)

@@ -36,61 +36,61 @@ CONNECT_SECONDS = 10.0
 CLOSE_SECONDS = 1.0
 HEARTBEAT_SECONDS = 10.0
 """The WebSocket ping interval. A dead connection is detected within 1.5 times this interval."""
-UNANSWERED_SECONDS = 2.0
+MAX_REPORT_DELAY_SECONDS = 2.0
 """A periodic report is delayed by up to this long while the previous one is unanswered.
 
 This keeps failure reports from queuing behind heartbeats at an overloaded operator.
 """
-PAUSE_IN_ANSWERS = 20
+REPORT_DELAY_FACTOR = 20
 """The report interval grows by this multiple of the operator's last response time, to reduce load in large clusters."""
-SHORT_SECONDS = 5.0
+MIN_STABLE_CONNECTION_SECONDS = 5.0
 """A connection that closes sooner than this counts as a failure and increases the reconnect backoff."""
-REFUSAL_CHARACTERS = 500
+MAX_REJECTION_CHARACTERS = 500
 
 
-def pause_seconds(answer_seconds: float) -> float:
+def compute_report_interval(response_seconds: float) -> float:
     """Return the seconds between periodic reports, given the operator's last response time."""
-    return REPORT_INTERVAL_SECONDS + min(UNANSWERED_SECONDS, PAUSE_IN_ANSWERS * answer_seconds)
+    return REPORT_INTERVAL_SECONDS + min(MAX_REPORT_DELAY_SECONDS, REPORT_DELAY_FACTOR * response_seconds)
 
 
-class HubRefused(Exception):
+class ConnectionRejectedError(Exception):
     """The operator rejected the connection. The message contains its HTTP status and response text."""
 
 
-class HubClient:
+class OperatorClient:
     """Maintains the connection to the operator, and sends reports periodically and on request."""
 
     def __init__(
         self,
         config: AgentConfig,
         token_path: Path,
-        report: Callable[[], Report],
-        hear: Callable[[Directive], None],
+        build_report: Callable[[], Report],
+        on_directive: Callable[[Directive], None],
     ) -> None:
         self._config = config
         self._token_path = token_path
-        self._report = report
-        self._hear = hear
-        self._changed = asyncio.Event()
-        self._due = asyncio.Event()
+        self._build_report = build_report
+        self._on_directive = on_directive
+        self._report_requested = asyncio.Event()
+        self._may_send = asyncio.Event()
         """Set when an immediate report is requested or the operator has answered the last report."""
-        self._spoken = asyncio.Condition()
-        self._begun = self._sent = 0
-        self._sent_at = self._answer_seconds = 0.0
-        self._complaint = ""
+        self._report_sent = asyncio.Condition()
+        self._started_count = self._sent_count = 0
+        self._sent_at = self._response_seconds = 0.0
+        self._last_warning = ""
 
-    def changed(self) -> None:
+    def request_report(self) -> None:
         """Request that a report is sent to the operator immediately."""
-        self._changed.set()
-        self._due.set()
+        self._report_requested.set()
+        self._may_send.set()
 
-    async def last_word(self, seconds: float) -> None:
+    async def send_final_report(self, timeout_seconds: float) -> None:
         """Send one last report to the operator, waiting at most `timeout_seconds`."""
-        goal = self._begun + 1
-        self.changed()
+        target_count = self._started_count + 1
+        self.request_report()
         try:
-            async with asyncio.timeout(seconds), self._spoken:
-                await self._spoken.wait_for(lambda: self._sent >= goal)
+            async with asyncio.timeout(timeout_seconds), self._report_sent:
+                await self._report_sent.wait_for(lambda: self._sent_count >= target_count)
         except TimeoutError:
             return
 
@@ -98,38 +98,41 @@ class HubClient:
         """Connect to the operator and reconnect with exponential backoff until the task is canceled."""
         failures = 0
         while True:
-            began = asyncio.get_running_loop().time()
+            started_at = asyncio.get_running_loop().time()
             try:
-                await self._converse()
-            except HubRefused as refusal:
-                self._complain(f"the operator rejected the connection, retrying: {refusal}")
+                await self._run_connection()
+            except ConnectionRejectedError as rejection:
+                self._warn_once(f"the operator rejected the connection, retrying: {rejection}")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                self._complain(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
-            lasted = asyncio.get_running_loop().time() - began
-            failures = failures + 1 if lasted < SHORT_SECONDS else 0
+                self._warn_once(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
+            duration_seconds = asyncio.get_running_loop().time() - started_at
+            failures = failures + 1 if duration_seconds < MIN_STABLE_CONNECTION_SECONDS else 0
             low, high = RECONNECT_SECONDS
             await asyncio.sleep(random.uniform(low, min(high, low * 2 ** min(failures + 1, 6))))
 
-    def _complain(self, sentence: str) -> None:
-        if sentence != self._complaint:
-            self._complaint = sentence
-            logger.warning(sentence)
+    def _warn_once(self, message: str) -> None:
+        if message != self._last_warning:
+            self._last_warning = message
+            logger.warning(message)
 
-    async def _converse(self) -> None:
-        async with aiohttp.ClientSession(raise_for_status=_with_sentence) as session:
+    async def _run_connection(self) -> None:
+        async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection) as session:
             async with asyncio.timeout(CONNECT_SECONDS):
                 socket = await session.ws_connect(
                     self._config.server_url,
-                    headers=self._headers(),
-                    ssl=self._trust(),
+                    headers=self._build_headers(),
+                    ssl=self._create_tls_context(),
                     max_msg_size=MAX_REPORT_BYTES,
                     heartbeat=HEARTBEAT_SECONDS,
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
                     compress=0,
                 )
-            self._complaint = ""
+            self._last_warning = ""
             logger.info("connected to the operator")
-            tasks = [asyncio.create_task(self._speak(socket)), asyncio.create_task(self._listen(socket))]
+            tasks = [
+                asyncio.create_task(self._send_reports(socket)),
+                asyncio.create_task(self._receive_directives(socket)),
+            ]
             try:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -140,9 +143,9 @@ class HubClient:
             for outcome in outcomes:
                 if isinstance(outcome, Exception):
                     raise outcome
-            self._complain(f"the operator closed the connection (code {socket.close_code})")
+            self._warn_once(f"the operator closed the connection (code {socket.close_code})")
 
-    def _headers(self) -> dict[str, str]:
+    def _build_headers(self) -> dict[str, str]:
         token = self._token_path.read_text().strip() if self._token_path.exists() else ""
         return {
             "Authorization": f"Bearer {token}",
@@ -151,44 +154,44 @@ class HubClient:
             HEADER_JOB_UID: self._config.job_uid,
         }
 
-    def _trust(self) -> ssl.SSLContext | bool:
+    def _create_tls_context(self) -> ssl.SSLContext | bool:
         pem = self._config.server_ca_pem
         return ssl.create_default_context(cadata=pem) if pem else True
 
-    async def _speak(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _send_reports(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         while True:
-            self._changed.clear()
-            self._due.clear()
-            self._begun += 1
+            self._report_requested.clear()
+            self._may_send.clear()
+            self._started_count += 1
             self._sent_at = time.monotonic()
-            await socket.send_bytes(encode(redact_report(self._report())))
-            async with self._spoken:
-                self._sent = self._begun
-                self._spoken.notify_all()
-            pause = pause_seconds(self._answer_seconds)
+            await socket.send_bytes(encode(redact_report(self._build_report())))
+            async with self._report_sent:
+                self._sent_count = self._started_count
+                self._report_sent.notify_all()
+            interval_seconds = compute_report_interval(self._response_seconds)
             for event, seconds in (
-                (self._changed, pause),
-                (self._due, REPORT_INTERVAL_SECONDS + UNANSWERED_SECONDS - pause),
+                (self._report_requested, interval_seconds),
+                (self._may_send, REPORT_INTERVAL_SECONDS + MAX_REPORT_DELAY_SECONDS - interval_seconds),
             ):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
                         await event.wait()
 
-    async def _listen(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _receive_directives(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         """Handle the operator's directives until the connection closes."""
         async for message in socket:
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
             try:
-                if not self._due.is_set():
-                    self._answer_seconds = time.monotonic() - self._sent_at
-                self._due.set()
-                self._hear(decode_directive(message.data))
+                if not self._may_send.is_set():
+                    self._response_seconds = time.monotonic() - self._sent_at
+                self._may_send.set()
+                self._on_directive(decode_directive(message.data))
             except msgspec.DecodeError as error:
-                self._complain(f"cannot decode a message from the operator: {error}")
+                self._warn_once(f"cannot decode a message from the operator: {error}")
 
 
-async def _with_sentence(response: aiohttp.ClientResponse) -> None:
+async def _raise_for_rejection(response: aiohttp.ClientResponse) -> None:
     if response.status >= 400:
-        text = (await response.text(errors="replace"))[:REFUSAL_CHARACTERS]
-        raise HubRefused(f"{response.status} {text.strip()}")
+        text = (await response.text(errors="replace"))[:MAX_REJECTION_CHARACTERS]
+        raise ConnectionRejectedError(f"{response.status} {text.strip()}")

@@ -7,9 +7,9 @@ from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
 from ciuic_trainer.agent.checkpoints.pod_tier import Tiers
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.launch import Launcher
 
-from .supervisor import Local
+from .supervisor import SupervisorState
 
 
 @dataclass(kw_only=True)
@@ -17,8 +17,8 @@ class PodState:
     """The desired and the actual state of this pod. It is only modified on the event loop."""
 
     config: AgentConfig
-    launch: Launch
-    local: Local
+    launcher: Launcher
+    local: SupervisorState
     """The current state of the supervisor."""
     interrupted_attempt: int
     """The attempt that was running when the container restarted, or 0 if there is none or a new attempt has begun."""
@@ -30,11 +30,11 @@ class PodState:
     @property
     def is_terminating(self) -> bool:
         """True once the agent has received SIGTERM."""
-        return self.local.terminated is not None
+        return self.local.terminated_at is not None
 
     def get_tiers(self) -> Tiers:
         """Return the memory tier of each local rank. A pod without a slot or without checkpoints has none."""
         has_checkpoints = self.config.training is not None or self.config.store is not None
         if self.directive is None or self.directive.slot == SPARE or not has_checkpoints:
             return {}
-        return self.launch.tiers(self.directive.slot)
+        return self.launcher.get_tiers(self.directive.slot)

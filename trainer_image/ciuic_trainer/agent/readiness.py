@@ -7,55 +7,55 @@ from concurrent.futures import Executor
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Preflight, PreflightProblem
-from ciuic_trainer.agent.util.threads import in_thread
+from ciuic_trainer.agent.util.threads import run_in_thread
 
 from .checkpoints import pod_tier
 from .health import preflight
 
 logger = logging.getLogger(__name__)
 
-CHECK_AGAIN_SECONDS = 10.0
+RETRY_SECONDS = 10.0
 """Failed preflight checks are repeated at this interval."""
 
 
 class Readiness:
     """Verifies this pod's snapshots and runs its preflight checks in the background."""
 
-    def __init__(self, interface: str | None, threads: Executor, told: Callable[[], None]) -> None:
+    def __init__(self, interface: str | None, threads: Executor, on_change: Callable[[], None]) -> None:
         """Create an idle checker. `on_change` is called on the event loop after each round of preflight checks."""
         self._interface = interface
         self._threads = threads
-        self._told = told
+        self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
-        self.verified: tuple[CheckpointId, ...] = ()
+        self.verified_snapshots: tuple[CheckpointId, ...] = ()
         """The snapshots that every local rank has, without those that failed checksum verification."""
-        self.checked: Preflight | None = None
+        self.preflight_result: Preflight | None = None
         """The preflight result, or None until both snapshot verification and the preflight checks have finished."""
 
-    def begin(self, tiers: pod_tier.Tiers, wanted: Callable[[], bool]) -> None:
+    def begin_attempt(self, tiers: pod_tier.Tiers, is_needed: Callable[[], bool]) -> None:
         """Discard the previous results and start the readiness checks for a new attempt."""
-        self.verified, self.checked = (), None
+        self.verified_snapshots, self.preflight_result = (), None
         if self._task is not None:
             self._task.cancel()
-        self._task = asyncio.create_task(self._check(tiers, wanted))
+        self._task = asyncio.create_task(self._check(tiers, is_needed))
 
-    async def _check(self, tiers: pod_tier.Tiers, wanted: Callable[[], bool]) -> None:
-        verified = await in_thread(self._threads, lambda: pod_tier.verified(tiers))
+    async def _check(self, tiers: pod_tier.Tiers, is_needed: Callable[[], bool]) -> None:
+        verified = await run_in_thread(self._threads, lambda: pod_tier.list_verified_snapshots(tiers))
         if isinstance(verified, Exception):
             logger.error("verifying the in-memory checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()
-        while wanted():
-            checked = await in_thread(self._threads, lambda: preflight.check(self._interface))
-            if isinstance(checked, Exception):
+        while is_needed():
+            result = await run_in_thread(self._threads, lambda: preflight.run_checks(self._interface))
+            if isinstance(result, Exception):
                 problem = PreflightProblem(
-                    code="CheckFailed", message=f"the preflight checks could not run: {checked!r}"
+                    code="CheckFailed", message=f"the preflight checks could not run: {result!r}"
                 )
-                checked = Preflight(problems=(problem,))
-            if checked != self.checked:
-                for problem in checked.problems:
+                result = Preflight(problems=(problem,))
+            if result != self.preflight_result:
+                for problem in result.problems:
                     logger.error("%s: %s", problem.code, problem.full_message)
-            self.verified, self.checked = verified, checked
-            self._told()
-            if not checked.problems:
+            self.verified_snapshots, self.preflight_result = verified, result
+            self._on_change()
+            if not result.problems:
                 return
-            await asyncio.sleep(CHECK_AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)

@@ -5,7 +5,7 @@ import time
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Report
-from ciuic_trainer.agent.health.resource_pressure import ShortageWatch
+from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
 
 from .attempt_runner import AttemptRunner
 from .checkpoint_coordinator import CheckpointCoordinator
@@ -17,7 +17,11 @@ class Reporter:
     """Builds reports and detects the changes that must not wait for the next heartbeat."""
 
     def __init__(
-        self, pod: PodState, runner: AttemptRunner, checkpoints: CheckpointCoordinator, resource_pressure: ShortageWatch
+        self,
+        pod: PodState,
+        runner: AttemptRunner,
+        checkpoints: CheckpointCoordinator,
+        resource_pressure: ResourceMonitor,
     ) -> None:
         self._pod = pod
         self._runner = runner
@@ -42,26 +46,26 @@ class Reporter:
             incarnation=pod.config.incarnation,
             attempt=pod.local.attempt,
             state=pod.local.state,
-            ranks=ranks.states(now),
+            ranks=ranks.read_states(now),
             failure=runner.find_failure(now),
             local_checkpoints=self._list_local_checkpoints(),
-            replica_checkpoints=checkpoints.replicator.kept(),
-            run=checkpoints.scanner.seen,
-            restore_failed=checkpoints.restorer.failed,
-            restore_wait=checkpoints.restorer.waiting(now),
-            preflight=runner.readiness.checked,
+            replica_checkpoints=checkpoints.replicator.list_replicas(),
+            run=checkpoints.scanner.run_state,
+            restore_failed=checkpoints.restorer.checkpoint_failure,
+            restore_wait=checkpoints.restorer.get_delay(now),
+            preflight=runner.readiness.preflight_result,
             rendezvous=runner.rendezvous,
             listener=checkpoints.peers.listener,
-            peers=checkpoints.peers.seen(),
-            phase_times=ranks.phase_times(),
+            peers=checkpoints.peers.get_heartbeats(),
+            phase_times=ranks.read_phase_times(),
             diagnostics=runner.diagnostics.newest,
-            log=ranks.log.seen(),
-            resource_pressure=self._resource_pressure.told,
-            gpu_faults=runner.gpus.told,
+            log=ranks.log.get_states(),
+            resource_pressure=self._resource_pressure.warnings,
+            gpu_faults=runner.gpus.faults,
             load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
-            metrics=ranks.metrics(now),
+            metrics=ranks.read_metrics(now),
             rollback=ranks.rollback,
-            warnings=tuple(ranks.remarks.values()),
+            warnings=tuple(ranks.warnings.values()),
             upload=upload,
             terminating=pod.is_terminating,
             uploads_done=uploads_done,
@@ -73,32 +77,32 @@ class Reporter:
         previous = self._urgent_state
         self._urgent_state = (
             self._pod.local,
-            ranks.exit_codes(),
-            ranks.start_so_far(),
-            self._checkpoints.restorer.failed,
+            ranks.get_exit_codes(),
+            ranks.read_startup_stage(),
+            self._checkpoints.restorer.checkpoint_failure,
             runner.setup_failure,
-            runner.readiness.checked,
-            self._checkpoints.scanner.seen,
+            runner.readiness.preflight_result,
+            self._checkpoints.scanner.run_state,
             self._are_uploads_done(),
             runner.diagnostics.newest,
-            ranks.log.matched(),
-            self._resource_pressure.told,
-            runner.gpus.told,
+            ranks.log.list_matched(),
+            self._resource_pressure.warnings,
+            runner.gpus.faults,
             ranks.rollback,
-            tuple(ranks.remarks.values()),
+            tuple(ranks.warnings.values()),
         )
         return self._urgent_state != previous
 
     def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
         """Return the in-memory checkpoints: the verified ones between attempts, otherwise those in the buffer headers."""
         readiness = self._runner.readiness
-        if self._pod.local.state is AgentState.QUIESCED and readiness.checked is not None:
-            return readiness.verified
+        if self._pod.local.state is AgentState.QUIESCED and readiness.preflight_result is not None:
+            return readiness.verified_snapshots
         # An empty list while verification is still running would make the checkpoints look lost.
-        return pod_tier.held(self._pod.get_tiers())
+        return pod_tier.list_snapshots(self._pod.get_tiers())
 
     def _are_uploads_done(self) -> bool:
-        if self._runner.ranks.processes.alive():
+        if self._runner.ranks.processes.count_alive():
             return False
         if self._checkpoints.store is None:
             return True

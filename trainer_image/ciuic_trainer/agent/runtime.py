@@ -9,15 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from ciuic_api.names import SPARE
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive
-from ciuic_trainer.agent.health.resource_pressure import ShortageWatch
-from ciuic_trainer.agent.ranks.reporting import Start
-from ciuic_trainer.agent.util.attempt_marker import Marker
+from ciuic_trainer.agent.health.resource_pressure import ResourceMonitor
+from ciuic_trainer.agent.ranks.reporting import StartupStage
+from ciuic_trainer.agent.util.attempt_marker import AttemptMarker
 from ciuic_trainer.agent.util.threads import Wakeup
 from ciuic_trainer.ipc import messages
 
 from . import supervisor
 from .attempt_runner import AttemptRunner
-from .bootstrap import Beginning
+from .bootstrap import AgentSetup
 from .checkpoint_coordinator import CheckpointCoordinator
 from .pod_state import PodState
 from .reporter import Reporter
@@ -32,20 +32,20 @@ FAST_POLL_SECONDS = 0.05
 class Runtime:
     """Drives the supervisor with directives, signals and rank messages. Create it inside the running event loop."""
 
-    def __init__(self, beginning: Beginning) -> None:
-        marker = Marker(beginning.memory / "started")
-        local = supervisor.boot(marker.read(), time.monotonic())
+    def __init__(self, setup: AgentSetup) -> None:
+        marker = AttemptMarker(setup.memory_dir / "started")
+        state = supervisor.boot(marker.read(), time.monotonic())
         threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
         self._wakeup = Wakeup()
-        self._rank_socket = messages.bind(beginning.launch.socket_path)
+        self._rank_socket = messages.bind(setup.launcher.socket_path)
         self._pod = PodState(
-            config=beginning.config, launch=beginning.launch, local=local, interrupted_attempt=local.started
+            config=setup.config, launcher=setup.launcher, local=state, interrupted_attempt=state.started_attempt
         )
         self._checkpoints = CheckpointCoordinator(self._pod, threads, self._wakeup.set)
         self._runner = AttemptRunner(
-            beginning, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
+            setup, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
         )
-        self._resource_pressure = ShortageWatch(beginning.memory, self._wakeup.set_threadsafe)
+        self._resource_pressure = ResourceMonitor(setup.memory_dir, self._wakeup.set_threadsafe)
         self.reporter = Reporter(self._pod, self._runner, self._checkpoints, self._resource_pressure)
 
     async def run(self, request_report: Callable[[], None], early_signals: Sequence[int] = ()) -> int:
@@ -60,7 +60,7 @@ class Runtime:
         if early_signals:
             self._handle_sigterm()
         loop.add_reader(self._rank_socket, self._receive_rank_messages)
-        self._runner.ranks.prefork()
+        self._runner.ranks.ensure_fork_server()
         self._resource_pressure.start()
         await self._checkpoints.peers.start()
         if self._pod.config.accelerator == "nvidia":
@@ -91,7 +91,7 @@ class Runtime:
             else:
                 logger.info("this pod is assigned slot %s of %s", directive.slot, self._pod.config.nodes)
         self._pod.directive = directive
-        self._runner.ranks.log.look_for(directive.log_patterns)
+        self._runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
         self._wakeup.set()
 
@@ -130,8 +130,8 @@ class Runtime:
 
     def _choose_poll_seconds(self) -> float:
         ranks = self._runner.ranks
-        is_starting = ranks.processes.alive() > 0 and ranks.start_so_far() is not Start.TRAINS
-        return FAST_POLL_SECONDS if is_starting or ranks.processes.ending() else POLL_SECONDS
+        is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
+        return FAST_POLL_SECONDS if is_starting or ranks.processes.is_reading_final_output() else POLL_SECONDS
 
 
 def _is_stale(directive: Directive, current: Directive) -> bool:

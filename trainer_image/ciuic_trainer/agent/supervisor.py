@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
-RANKS_GONE_SECONDS = 60.0
+KILL_TIMEOUT_SECONDS = 60.0
 """The pod is reported as unusable if rank processes survive SIGKILL for this long.
 
 The timeout is generous, because freeing hundreds of GiB takes tens of seconds and replacing the pod loses its snapshots.
 """
-ASKED_SECONDS = 2.0
+UPLOAD_REQUEST_WAIT_SECONDS = 2.0
 """A terminating agent waits this long for the operator to request the upload of a memory-only snapshot."""
 DEFAULT_GRACE_SECONDS = 30.0
 """The time allowed for a final checkpoint if the pod terminates before it has received a directive."""
@@ -39,18 +39,18 @@ class Facts:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Local:
+class SupervisorState:
     """The state that the agent's supervisor carries from one step to the next."""
 
     attempt: int = 0
     state: AgentState = AgentState.QUIESCED
-    started: int = 0
+    started_attempt: int = 0
     """The highest attempt whose ranks were started in this pod. It is persisted in the memory tier."""
     since: float = 0.0
     """The monotonic time at which the current state was entered."""
-    terminated: float | None = None
+    terminated_at: float | None = None
     """The monotonic time at which the agent received SIGTERM, if it has."""
-    finishing: float | None = None
+    finishing_since: float | None = None
     """The monotonic time at which the agent began waiting for the last uploads of a finished job."""
     ranks_remain: bool = False
 
@@ -96,102 +96,116 @@ class Exit:
 Effect = Kill | Terminate | Adopt | Restore | Start | Exit
 
 
-def boot(started: int, now: float) -> Local:
+def boot(started_attempt: int, now: float) -> SupervisorState:
     """Return the initial state of an agent. An attempt started before a container restart is treated as exited."""
-    state = AgentState.EXITED if started else AgentState.QUIESCED
-    return Local(attempt=started, state=state, started=started, since=now)
+    state = AgentState.EXITED if started_attempt else AgentState.QUIESCED
+    return SupervisorState(attempt=started_attempt, state=state, started_attempt=started_attempt, since=now)
 
 
-def step(local: Local, directive: Directive | None, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+def step(
+    local: SupervisorState, directive: Directive | None, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Return the supervisor's next state and the effects to execute. A directive for an earlier attempt is ignored."""
-    if local.terminated is not None:
-        return _ending(local, directive, facts, now)
+    if local.terminated_at is not None:
+        return _drain_pod(local, directive, facts, now)
     if directive is None or directive.attempt < local.attempt:
-        return _watch(local, facts, now), ()
+        return _detect_exit(local, facts, now), ()
     if directive.attempt > local.attempt:
         return _change_attempt(local, directive, facts, now)
     if directive.finish:
-        return _finishing(local, directive, facts, now)
+        return _finish_job(local, directive, facts, now)
     if directive.stop:
-        return _stopping(local, directive, facts, now)
+        return _stop_ranks(local, directive, facts, now)
     if directive.run:
-        return _running(local, directive, facts, now)
+        return _run_attempt(local, directive, facts, now)
     # After the start, `run: false` can only be a delayed directive, which must not stop healthy ranks.
-    return _watch(local, facts, now), ()
+    return _detect_exit(local, facts, now), ()
 
 
-def terminate(local: Local, now: float) -> Local:
+def terminate(local: SupervisorState, now: float) -> SupervisorState:
     """Record the time of the first SIGTERM, which means that the pod is being deleted or drained."""
-    return local if local.terminated is not None else replace(local, terminated=now)
+    return local if local.terminated_at is not None else replace(local, terminated_at=now)
 
 
-def _enter(local: Local, state: AgentState, now: float) -> Local:
+def _enter_state(local: SupervisorState, state: AgentState, now: float) -> SupervisorState:
     return local if local.state is state else replace(local, state=state, since=now)
 
 
-def _watch(local: Local, facts: Facts, now: float) -> Local:
+def _detect_exit(local: SupervisorState, facts: Facts, now: float) -> SupervisorState:
     """Move to the exited state if all ranks have exited, without taking any action."""
     if local.state in (AgentState.RUNNING, AgentState.STOPPING) and not facts.ranks_alive:
-        return _enter(local, AgentState.EXITED, now)
+        return _enter_state(local, AgentState.EXITED, now)
     return local
 
 
-def _change_attempt(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+def _change_attempt(
+    local: SupervisorState, directive: Directive, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Kill the old ranks and adopt the new attempt once they are gone. Under ZeRO-3 they cannot do useful work alone."""
     if facts.ranks_alive or facts.leftovers:
-        local = _enter(local, AgentState.KILLING, now)
-        return replace(local, ranks_remain=now - local.since > RANKS_GONE_SECONDS), (Kill(),)
+        local = _enter_state(local, AgentState.KILLING, now)
+        return replace(local, ranks_remain=now - local.since > KILL_TIMEOUT_SECONDS), (Kill(),)
     local = replace(local, attempt=directive.attempt, state=AgentState.QUIESCED, since=now, ranks_remain=False)
     return local, (Adopt(directive.attempt),)
 
 
-def _finishing(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+def _finish_job(
+    local: SupervisorState, directive: Directive, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach S3."""
     if facts.ranks_alive or facts.leftovers:
-        return _enter(local, AgentState.KILLING, now), (Kill(),)
-    finishing_since = now if local.finishing is None else local.finishing
-    local = replace(local, finishing=finishing_since)
+        return _enter_state(local, AgentState.KILLING, now), (Kill(),)
+    finishing_since = now if local.finishing_since is None else local.finishing_since
+    local = replace(local, finishing_since=finishing_since)
     if facts.uploads_done or now - finishing_since > directive.grace_seconds:
         return local, (Exit(),)
     return local, ()
 
 
-def _stopping(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+def _stop_ranks(
+    local: SupervisorState, directive: Directive, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
     if not facts.ranks_alive:
-        return _watch(local, facts, now), ((Kill(),) if facts.leftovers else ())
-    local = _enter(local, AgentState.STOPPING, now)
+        return _detect_exit(local, facts, now), ((Kill(),) if facts.leftovers else ())
+    local = _enter_state(local, AgentState.STOPPING, now)
     if now - local.since > directive.grace_seconds:
         return local, (Kill(),)
     return local, (Terminate(),)
 
 
-def _running(local: Local, directive: Directive, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
-    if local.started >= local.attempt:
-        return _watch(local, facts, now), ()
+def _run_attempt(
+    local: SupervisorState, directive: Directive, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
+    if local.started_attempt >= local.attempt:
+        return _detect_exit(local, facts, now), ()
     if facts.restore_failed:
-        return _enter(local, AgentState.QUIESCED, now), ()
+        return _enter_state(local, AgentState.QUIESCED, now), ()
     if directive.restore is not None and facts.restored != directive.restore.checkpoint:
-        return _enter(local, AgentState.RESTORING, now), (Restore(directive),)
+        return _enter_state(local, AgentState.RESTORING, now), (Restore(directive),)
     if not directive.rendezvous:
         return local, ()  # a restarted operator has no report from slot 0 yet
     if facts.importing:
         return local, ()
-    return replace(_enter(local, AgentState.RUNNING, now), started=local.attempt), (Start(directive),)
+    return replace(_enter_state(local, AgentState.RUNNING, now), started_attempt=local.attempt), (Start(directive),)
 
 
-def _ending(local: Local, directive: Directive | None, facts: Facts, now: float) -> tuple[Local, tuple[Effect, ...]]:
+def _drain_pod(
+    local: SupervisorState, directive: Directive | None, facts: Facts, now: float
+) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
     if facts.ranks_alive:
-        local = _enter(local, AgentState.STOPPING, now)
-        grace = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
-        if now - local.since > grace:
+        local = _enter_state(local, AgentState.STOPPING, now)
+        grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
+        if now - local.since > grace_seconds:
             return local, (Kill(),)
         return local, (Terminate(),)
     if facts.leftovers:
         return local, (Kill(),)
-    local = _watch(local, facts, now)
+    local = _detect_exit(local, facts, now)
     # The operator requests an upload only after it learns that the ranks have exited.
-    may_be_asked = facts.unsaved and now - max(local.since, local.terminated or 0.0) < ASKED_SECONDS
-    if facts.uploads_done and not may_be_asked:
+    expects_upload_request = (
+        facts.unsaved and now - max(local.since, local.terminated_at or 0.0) < UPLOAD_REQUEST_WAIT_SECONDS
+    )
+    if facts.uploads_done and not expects_upload_request:
         return local, (Exit(code=TERMINATED_EXIT_CODE),)
     return local, ()

@@ -9,7 +9,7 @@ from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
 from ciuic_operator.pods.builder import Platform, rank_pod
-from ciuic_trainer.agent.ranks.launch import Launch
+from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.builders import job
 
@@ -49,8 +49,8 @@ def test_vendor_settings_reach_pods_and_ranks(
     assert container["resources"].get("limits") == ({resource: "8"} if resource else None)
 
     (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
-    launch = Launch(agent_config.decode(config), {}, tmp_path, tmp_path / "scratch")
-    environ = launch.ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))[0].environ
+    launch = Launcher(agent_config.decode(config), {}, tmp_path, tmp_path / "scratch")
+    environ = launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))[0].environ
     names = {name: value for name, value in environ.items() if name.endswith("_SOCKET_IFNAME")}
     assert names == interface | {"GLOO_SOCKET_IFNAME": "ib0"}
     assert environ["DS_ACCELERATOR"] == device

@@ -22,75 +22,75 @@ Tiers = Mapping[int, MemoryTier]
 """The memory tier of each rank, keyed by global rank."""
 
 
-class Copy(NamedTuple):
+class PeerShard(NamedTuple):
     """A checkpoint shard that is streamed from another pod's memory."""
 
     content: ShardStream
-    due: bool
+    persist: bool
     """Whether the shard was marked for upload to S3. That upload may not have completed."""
 
 
-Beside = Callable[[int], Copy]
+PeerReader = Callable[[int], PeerShard]
 """A function that reads the given rank's checkpoint shard from a peer's memory."""
 
 
-class NoRoom(Exception):
+class InsufficientMemoryError(Exception):
     """The memory volume is too small for the checkpoint. The checkpoint itself is valid."""
 
 
-class Busy(Exception):
+class BufferBusyError(Exception):
     """An upload is reading the snapshot buffer that a restore needs, so the restore must be retried."""
 
 
-def held(tiers: Tiers) -> tuple[CheckpointId, ...]:
+def list_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
     """Return the snapshots that every local rank has, newest first. Only headers are read."""
-    return _common([{found.checkpoint for found in tier.list_snapshots()} for tier in tiers.values()])
+    return _intersect([{snapshot.checkpoint for snapshot in tier.list_snapshots()} for tier in tiers.values()])
 
 
-def verified(tiers: Tiers) -> tuple[CheckpointId, ...]:
+def list_verified_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
     """Return the snapshots that every local rank has, newest first, omitting those found to be corrupt.
 
     The whole job waits for this, so checksums are verified only back to the newest common snapshot. An older one is
     verified when it is selected for a restore.
     """
-    newest = next(iter(held(tiers)), None)
+    newest = next(iter(list_snapshots(tiers)), None)
 
-    def sound(tier: MemoryTier) -> set[CheckpointId]:
-        mine: set[CheckpointId] = set()
-        for found in tier.list_snapshots():
+    def list_valid(tier: MemoryTier) -> set[CheckpointId]:
+        valid: set[CheckpointId] = set()
+        for snapshot in tier.list_snapshots():
             try:
-                if newest is None or found.checkpoint >= newest:
-                    check(tier, found.checkpoint)
+                if newest is None or snapshot.checkpoint >= newest:
+                    verify_snapshot(tier, snapshot.checkpoint)
             except (SnapshotNotFoundError, ShardCorrupt) as error:
                 logger.warning("%s", error)
                 continue
-            mine.add(found.checkpoint)
-        return mine
+            valid.add(snapshot.checkpoint)
+        return valid
 
-    return _common(_at_once(sound, tiers))
+    return _intersect(_map_tiers(list_valid, tiers))
 
 
-def _at_once(look: Callable[[MemoryTier], T], tiers: Tiers) -> list[T]:
+def _map_tiers(function: Callable[[MemoryTier], T], tiers: Tiers) -> list[T]:
     """Apply a function to each rank's memory tier in parallel. Threads help because checksumming releases the GIL."""
-    with ThreadPoolExecutor(len(tiers) or 1, "checksums") as each:
-        return list(each.map(look, tiers.values()))
+    with ThreadPoolExecutor(len(tiers) or 1, "checksums") as pool:
+        return list(pool.map(function, tiers.values()))
 
 
-def _common(each: list[set[CheckpointId]]) -> tuple[CheckpointId, ...]:
-    return tuple(sorted(set.intersection(*each), reverse=True)) if each else ()
+def _intersect(per_rank: list[set[CheckpointId]]) -> tuple[CheckpointId, ...]:
+    return tuple(sorted(set.intersection(*per_rank), reverse=True)) if per_rank else ()
 
 
-def check(tier: MemoryTier, checkpoint: CheckpointId) -> None:
+def verify_snapshot(tier: MemoryTier, checkpoint: CheckpointId) -> None:
     """Verify the checksum of one rank's snapshot. Raises a MemoryTierError if it is missing or corrupt."""
     pinned, payload = tier.open_verified(checkpoint)
     payload.release()
     pinned.close()
 
 
-def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
+def _find_problem(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
     """Return None if the snapshot is valid, an empty string if it is missing, or an error message if it is corrupt."""
     try:
-        check(tier, checkpoint)
+        verify_snapshot(tier, checkpoint)
     except SnapshotNotFoundError:
         return ""
     except ShardCorrupt as error:
@@ -98,90 +98,92 @@ def _missing(tier: MemoryTier, checkpoint: CheckpointId) -> str | None:
     return None
 
 
-def discard_dead_branches(tiers: Tiers, directive: Directive) -> None:
+def discard_off_lineage(tiers: Tiers, directive: Directive) -> None:
     """Discard snapshots that are not on the attempt's lineage. The uploader later discards any that it has pinned."""
     for rank, tier in tiers.items():
-        for found in tier.list_snapshots():
-            if not is_on_lineage(found.checkpoint, directive.attempt, directive.lineage) and tier.discard(
-                found.checkpoint
+        for snapshot in tier.list_snapshots():
+            if not is_on_lineage(snapshot.checkpoint, directive.attempt, directive.lineage) and tier.discard(
+                snapshot.checkpoint
             ):
                 logger.info(
-                    "rank %s: discarded snapshot %s, which is not on the current lineage", rank, found.checkpoint
+                    "rank %s: discarded snapshot %s, which is not on the current lineage", rank, snapshot.checkpoint
                 )
 
 
-def fetch(
+def fetch_checkpoint(
     tiers: Tiers,
     checkpoint: CheckpointId,
-    run: CheckpointRepository | None,
-    wanted: Callable[[], bool],
-    beside: Beside | None = None,
+    repository: CheckpointRepository | None,
+    is_needed: Callable[[], bool],
+    read_from_peer: PeerReader | None = None,
 ) -> None:
     """Load a checkpoint into each rank's memory tier. A valid local snapshot is preferred, then a peer's replica, then S3.
 
     Raises BufferBusyError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the source's error
     if the checkpoint is corrupt or unavailable. The transfer is aborted with an exception once `is_needed` returns False.
     """
-    missing = _at_once(lambda tier: _missing(tier, checkpoint), tiers)
-    for (rank, tier), why in zip(tiers.items(), missing, strict=True):
-        if why is None:
+    problems = _map_tiers(lambda tier: _find_problem(tier, checkpoint), tiers)
+    for (rank, tier), problem in zip(tiers.items(), problems, strict=True):
+        if problem is None:
             continue
-        if why:
-            logger.warning("%s; fetching the shard again", why)
+        if problem:
+            logger.warning("%s; fetching the shard again", problem)
         if not tier.discard(checkpoint):  # otherwise the corrupt snapshot would hide the fetched one
-            raise Busy(f"the snapshot of rank {rank} is in use by an upload")
-        where = _bring(tier, rank, len(tiers), checkpoint, run, wanted, beside)
-        logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, where)
+            raise BufferBusyError(f"the snapshot of rank {rank} is in use by an upload")
+        source = _fetch_shard(tier, rank, len(tiers), checkpoint, repository, is_needed, read_from_peer)
+        logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, source)
 
 
-def _bring(
+def _fetch_shard(
     tier: MemoryTier,
     rank: int,
-    ranks: int,
+    rank_count: int,
     checkpoint: CheckpointId,
-    run: CheckpointRepository | None,
-    wanted: Callable[[], bool],
-    beside: Beside | None,
+    repository: CheckpointRepository | None,
+    is_needed: Callable[[], bool],
+    read_from_peer: PeerReader | None,
 ) -> str:
     """Fetch one shard from the peer or from S3, and return the name of the source.
 
     If the peer is unreachable and S3 has no valid shard, the peer's error is raised so that the restore is retried.
     """
-    why: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
+    peer_error: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
         "the in-memory snapshot is gone and no checkpoint store is configured"
     )
-    if beside is not None:
+    if read_from_peer is not None:
         try:
-            copy = beside(rank)
-            _write(tier, rank, ranks, checkpoint, copy.content, persist=copy.due)
+            shard = read_from_peer(rank)
+            _write_shard(tier, rank, rank_count, checkpoint, shard.content, persist=shard.persist)
             return "the peer's memory"
         except (DamagedCheckpointError, StoreUnreachableError) as error:
-            why = error
-    if run is None:
-        raise why
+            peer_error = error
+    if repository is None:
+        raise peer_error
     try:
-        _write(tier, rank, ranks, checkpoint, run.read_shard(checkpoint, rank, wanted))
+        _write_shard(tier, rank, rank_count, checkpoint, repository.read_shard(checkpoint, rank, is_needed))
     except (DamagedCheckpointError, ObjectNotFoundError):
-        if isinstance(why, StoreUnreachableError):
-            raise why from None
+        if isinstance(peer_error, StoreUnreachableError):
+            raise peer_error from None
         raise
     return "S3"
 
 
-def _write(
-    tier: MemoryTier, rank: int, ranks: int, checkpoint: CheckpointId, content: ShardStream, persist: bool = False
+def _write_shard(
+    tier: MemoryTier, rank: int, rank_count: int, checkpoint: CheckpointId, content: ShardStream, persist: bool = False
 ) -> None:
     size_bytes, chunks = content
     with closing(chunks):
         try:
-            tier.prepare(size_bytes, ranks)
+            tier.prepare(size_bytes, rank_count)
             reservation = tier.reserve(persist=True)
             if reservation is None:
-                raise Busy(f"all snapshot buffers of rank {rank} are in use")
+                raise BufferBusyError(f"all snapshot buffers of rank {rank} are in use")
             tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
         except MemoryTierFull as error:
-            raise NoRoom(str(error)) from error
+            raise InsufficientMemoryError(str(error)) from error
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            raise NoRoom(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
+            raise InsufficientMemoryError(
+                f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit"
+            ) from error

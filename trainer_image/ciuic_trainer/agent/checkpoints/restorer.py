@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
-from ciuic_trainer.agent.util.threads import in_thread
+from ciuic_trainer.agent.util.threads import run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTierError
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
@@ -19,88 +19,90 @@ from . import pod_tier
 
 logger = logging.getLogger(__name__)
 
-FETCH_AGAIN_SECONDS = 1.0
-LONG_SECONDS = 600.0
+RETRY_SECONDS = 1.0
+SLOW_RESTORE_SECONDS = 600.0
 """A restore that takes longer than this is reported, because all other pods are waiting for it."""
 
 
-class Restoring:
+class Restorer:
     """Loads a checkpoint into the memory tier and records the outcome."""
 
-    def __init__(self, store: CheckpointRepository | None, threads: Executor, told: Callable[[], None]) -> None:
+    def __init__(self, store: CheckpointRepository | None, threads: Executor, on_change: Callable[[], None]) -> None:
         """Create an idle restorer. `on_change` is called on the event loop after each try."""
         self._store = store
         self._threads = threads
-        self._told = told
+        self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Clear the restore result for a new attempt. A running restore stops through its `is_needed` callback."""
         self.restored: CheckpointId | None = None
-        self.failed: RestoreFailure | None = None
+        self.checkpoint_failure: RestoreFailure | None = None
         """Set if the checkpoint is unusable, so that the operator must select another one."""
-        self.broken: AgentFailure | None = None
+        self.pod_failure: AgentFailure | None = None
         """Set if the restore failed because of this pod and not because of the checkpoint."""
-        self._waits: tuple[float, str] | None = None
+        self._delay: tuple[float, str] | None = None
         """The monotonic time of the first transient restore error, and the latest error message."""
-        self._began = math.inf
+        self._started_at = math.inf
 
-    def waiting(self, now: float) -> RestoreWait | None:
+    def get_delay(self, now: float) -> RestoreWait | None:
         """Return how long and why the restore has been delayed, or None if it is not delayed."""
-        if self._waits is not None:
-            return RestoreWait(seconds=now - self._waits[0], message=self._waits[1])
-        over = (self.restored, self.failed, self.broken) != (None, None, None)
-        if not over and now - self._began > LONG_SECONDS:
-            why = f"the checkpoint is still being loaded into memory after {LONG_SECONDS / 60:.0f} minutes"
-            return RestoreWait(seconds=now - self._began, message=why)
+        if self._delay is not None:
+            return RestoreWait(seconds=now - self._delay[0], message=self._delay[1])
+        is_finished = (self.restored, self.checkpoint_failure, self.pod_failure) != (None, None, None)
+        if not is_finished and now - self._started_at > SLOW_RESTORE_SECONDS:
+            message = f"the checkpoint is still being loaded into memory after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
+            return RestoreWait(seconds=now - self._started_at, message=message)
         return None
 
-    def fail(self, failure: RestoreFailure) -> None:
+    def record_failure(self, failure: RestoreFailure) -> None:
         """Record that the agent or a rank has found the checkpoint to be unusable."""
         logger.error("checkpoint %s cannot be restored: %s", failure.checkpoint, failure.message)
-        self.failed = failure
+        self.checkpoint_failure = failure
 
     def start(
         self,
         checkpoint: CheckpointId,
         tiers: pod_tier.Tiers,
-        wanted: Callable[[], bool],
-        beside: pod_tier.Beside | None,
+        is_needed: Callable[[], bool],
+        read_from_peer: pod_tier.PeerReader | None,
     ) -> None:
         """Start or retry loading the checkpoint in the background, unless a restore is already running."""
         if self._task is None or self._task.done():
-            self._began = min(self._began, time.monotonic())
-            self._task = asyncio.create_task(self._restore(checkpoint, tiers, wanted, beside))
+            self._started_at = min(self._started_at, time.monotonic())
+            self._task = asyncio.create_task(self._restore(checkpoint, tiers, is_needed, read_from_peer))
 
     async def _restore(
         self,
         checkpoint: CheckpointId,
         tiers: pod_tier.Tiers,
-        wanted: Callable[[], bool],
-        beside: pod_tier.Beside | None,
+        is_needed: Callable[[], bool],
+        read_from_peer: pod_tier.PeerReader | None,
     ) -> None:
         store = self._store
-        outcome = await in_thread(self._threads, lambda: pod_tier.fetch(tiers, checkpoint, store, wanted, beside))
-        if not wanted():
+        outcome = await run_in_thread(
+            self._threads, lambda: pod_tier.fetch_checkpoint(tiers, checkpoint, store, is_needed, read_from_peer)
+        )
+        if not is_needed():
             return
         if outcome is None:
-            self.restored, self._waits = checkpoint, None
-        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.Busy)):
+            self.restored, self._delay = checkpoint, None
+        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, pod_tier.BufferBusyError)):
             # A transient error must not disqualify a valid checkpoint.
             message = f"waiting for checkpoint {checkpoint}; last error: {outcome}"
-            if self._waits is None or self._waits[1] != message:
+            if self._delay is None or self._delay[1] != message:
                 logger.warning(message)
-            since = self._waits[0] if self._waits is not None else time.monotonic()
-            self._waits = since, message
-            await asyncio.sleep(FETCH_AGAIN_SECONDS)
+            since = self._delay[0] if self._delay is not None else time.monotonic()
+            self._delay = since, message
+            await asyncio.sleep(RETRY_SECONDS)
         elif isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
-            self.fail(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
-        elif isinstance(outcome, pod_tier.NoRoom):
+            self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
+        elif isinstance(outcome, pod_tier.InsufficientMemoryError):
             logger.error("%s", outcome)
-            self.broken = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
+            self.pod_failure = AgentFailure(reason="MemoryTierFull", message=str(outcome), fingerprint="MemoryTierFull")
         else:
             logger.error("restoring the checkpoint failed with an unexpected error", exc_info=outcome)
             message = f"checkpoint {checkpoint} could not be loaded into memory: {outcome!r}"
-            self.broken = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
-        self._told()
+            self.pod_failure = AgentFailure(reason="RestoreBroken", message=message, fingerprint="RestoreBroken")
+        self._on_change()

@@ -9,7 +9,7 @@ from ciuic_trainer.checkpointing.memory_tier import MemoryTier, SnapshotHeader
 
 
 @dataclass(frozen=True, kw_only=True)
-class Orders:
+class UploadContext:
     """The attempt, lineage and retention policy under which this pod uploads checkpoints."""
 
     attempt: int = 0
@@ -22,7 +22,7 @@ class Orders:
     confirmed_at: float = -1e9
     """The monotonic time at which the operator last confirmed that this attempt is current."""
 
-    def count(self, checkpoint: CheckpointId) -> bool:
+    def is_on_lineage(self, checkpoint: CheckpointId) -> bool:
         """Return whether the checkpoint is on the lineage of this attempt."""
         return is_on_lineage(checkpoint, self.attempt, self.lineage)
 
@@ -31,16 +31,21 @@ class Orders:
         """The checkpoint that this attempt resumed from, if any."""
         return next((link.restored for link in self.lineage if link.attempt == self.attempt), None)
 
-    def pending(self) -> list[tuple[int, SnapshotHeader]]:
+    def list_pending(self) -> list[tuple[int, SnapshotHeader]]:
         """Return (rank, snapshot) for each local shard that is waiting for upload, including those off the lineage."""
-        return [(rank, held) for rank, tier in self.tiers.items() for held in tier.list_snapshots() if held.pending]
-
-    def uploaded(self) -> list[SnapshotHeader]:
-        """Return the local shards that are on the lineage and whose upload has finished."""
-        found = [
-            held
-            for tier in self.tiers.values()
-            for held in tier.list_snapshots()
-            if held.persist and held.upload_finished
+        return [
+            (rank, snapshot)
+            for rank, tier in self.tiers.items()
+            for snapshot in tier.list_snapshots()
+            if snapshot.pending
         ]
-        return [held for held in found if self.count(held.checkpoint)]
+
+    def list_uploaded(self) -> list[SnapshotHeader]:
+        """Return the local shards that are on the lineage and whose upload has finished."""
+        uploaded = [
+            snapshot
+            for tier in self.tiers.values()
+            for snapshot in tier.list_snapshots()
+            if snapshot.persist and snapshot.upload_finished
+        ]
+        return [snapshot for snapshot in uploaded if self.is_on_lineage(snapshot.checkpoint)]

@@ -33,26 +33,26 @@ from ciuic_trainer.storage.memory_reader import MemoryReader, TransferCanceledEr
 from ciuic_trainer.storage.s3 import StoreError, WriteConflictError
 from ciuic_trainer.system.redaction import redact
 
-from .run_scanner import NotOurs
-from .upload_context import Orders
+from .run_scanner import RunNotOwnedError
+from .upload_context import UploadContext
 
 logger = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 15.0)
 IDLE_SECONDS = 1.0
-WAIT_FOR_SHARDS_SECONDS = (0.3, 2.0)
-GIVE_UP_SECONDS = 600.0
+SHARD_POLL_SECONDS = (0.3, 2.0)
+SHARD_TIMEOUT_SECONDS = 600.0
 """An incomplete checkpoint is abandoned if S3 is reachable but no further shard arrives for this long."""
-SLOWER = 10
+SHARD_TIMEOUT_FACTOR = 10
 """The timeout for other pods' shards is at least this multiple of the slowest local shard upload."""
-ORPHANS_AFTER = timedelta(hours=24)
+MIN_ORPHAN_AGE = timedelta(hours=24)
 """Objects in S3 that no attempt can use are deleted at this age, when their writer has certainly exited."""
-SWEEP_EVERY_SECONDS = 3600.0
-MESSAGE_CHARACTERS = 500
+GC_INTERVAL_SECONDS = 3600.0
+MAX_MESSAGE_CHARACTERS = 500
 
 
 @dataclass(frozen=True)
-class _Waiting:
+class _PendingCommit:
     """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards."""
 
     since: float
@@ -61,17 +61,17 @@ class _Waiting:
     """The number of shards still missing, or None before the first check."""
 
 
-class Uploads:
+class Uploader:
     """Uploads, commits and deletes checkpoints in one background thread."""
 
     def __init__(
         self,
         *,
-        run: CheckpointRepository,
+        repository: CheckpointRepository,
         world_size: int,
         claim: Callable[[], bool],
         owns: Callable[[int], bool],
-        committing: Callable[[], None],
+        on_commit: Callable[[], None],
         deletion_seconds: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -81,95 +81,105 @@ class Uploads:
         `on_commit` is called after a manifest is written and before `get_state` reports it. A directive permits
         deletions for `deletion_seconds`.
         """
-        self._run = run
+        self._repository = repository
         self._world_size = world_size
         self._claim = claim
         self._owns = owns
-        self._committing = committing
+        self._on_commit = on_commit
         self._deletion_seconds = deletion_seconds
         self._clock = clock
         self._lock = threading.Lock()
         """Guards the fields below. It is never held during an S3 request."""
-        self._orders = Orders()
-        self._uncommitted: dict[CheckpointId, _Waiting] = {}
+        self._context = UploadContext()
+        self._uncommitted: dict[CheckpointId, _PendingCommit] = {}
         """On slot 0, the uploaded checkpoints that are not known to have a manifest."""
-        self._given_up: set[CheckpointId] = set()
-        self._shard_seconds = 0.0
+        self._abandoned: set[CheckpointId] = set()
+        self._slowest_shard_seconds = 0.0
         """The duration of this pod's slowest shard upload."""
         self._committed: CheckpointId | None = None
         self._failing_since: float | None = None
-        self._taken_before = 0
+        self._parts_at_last_failure = 0
         """The number of upload parts that S3 had accepted at the time of the last failure."""
         self._waiting_since: float | None = None
         """The monotonic time since which uploads have been pending without any of them completing."""
         self._message = ""
-        self._went_back = 0
+        self._recorded_rollback_attempt = 0
         """The last attempt whose rollback has been recorded in S3 or needed no record."""
-        self._swept_at = float("-inf")
-        self._deleting: Iterator[CheckpointId] = iter(())
+        self._last_gc_at = float("-inf")
+        self._deletions: Iterator[CheckpointId] = iter(())
         """Advancing this iterator deletes one expired checkpoint."""
-        self._woken = threading.Event()
+        self._wakeup = threading.Event()
 
     def start(self) -> None:
-        threading.Thread(target=self._work, name="uploads", daemon=True).start()
+        threading.Thread(target=self._upload_forever, name="uploads", daemon=True).start()
 
     # --- Methods for the event loop ---
 
     @property
     def attempt(self) -> int:
-        return self._orders.attempt
+        return self._context.attempt
 
     def wake(self) -> None:
-        self._woken.set()
+        self._wakeup.set()
 
-    def order(self, orders: Orders) -> None:
+    def set_context(self, context: UploadContext) -> None:
         """Switch the uploader to a new attempt and cancel the uploads that it does not need.
 
         Checkpoints off the lineage are canceled. If the restored checkpoint is itself waiting for upload, older ones are
         canceled too, because they would only occupy buffers. Slot 0 commits its newest uploaded checkpoint again, since
         a restarted agent does not know whether the manifest was written.
         """
-        newest = max((held.checkpoint for held in orders.uploaded()), default=None) if orders.slot == 0 else None
+        newest = (
+            max((snapshot.checkpoint for snapshot in context.list_uploaded()), default=None)
+            if context.slot == 0
+            else None
+        )
         with self._lock:
-            if orders.attempt != self._orders.attempt:
-                self._committed, self._given_up = None, set()
-            self._orders = orders
-            self._uncommitted = {c: waiting for c, waiting in self._uncommitted.items() if orders.count(c)}
+            if context.attempt != self._context.attempt:
+                self._committed, self._abandoned = None, set()
+            self._context = context
+            self._uncommitted = {
+                candidate: waiting
+                for candidate, waiting in self._uncommitted.items()
+                if context.is_on_lineage(candidate)
+            }
             if newest is not None:
-                self._uncommitted.setdefault(newest, _Waiting(self._clock()))
-        pending = orders.pending()
-        superseded = orders.restored if orders.restored in {held.checkpoint for _, held in pending} else None
-        for rank, held in pending:
-            if not orders.count(held.checkpoint) or (superseded is not None and held.checkpoint < superseded):
-                _settle(orders.tiers[rank], held.checkpoint)
+                self._uncommitted.setdefault(newest, _PendingCommit(self._clock()))
+        pending = context.list_pending()
+        superseded = context.restored if context.restored in {snapshot.checkpoint for _, snapshot in pending} else None
+        for rank, snapshot in pending:
+            if not context.is_on_lineage(snapshot.checkpoint) or (
+                superseded is not None and snapshot.checkpoint < superseded
+            ):
+                _cancel_upload(context.tiers[rank], snapshot.checkpoint)
         self.wake()
 
-    def confirm(self, attempt: int, keep: RetentionPolicy, at: float) -> None:
+    def confirm_attempt(self, attempt: int, keep: RetentionPolicy, now: float) -> None:
         """Update the retention policy and renew the permission to delete checkpoints, if `attempt` is current."""
         with self._lock:
-            if attempt == self._orders.attempt:
-                self._orders = replace(self._orders, keep=keep, confirmed_at=at)
+            if attempt == self._context.attempt:
+                self._context = replace(self._context, keep=keep, confirmed_at=now)
 
-    def save(self, checkpoint: CheckpointId) -> None:
+    def request_upload(self, checkpoint: CheckpointId) -> None:
         """Mark a memory-only snapshot for upload, because a pod that holds part of it is terminating."""
-        orders = self._orders
-        if not orders.count(checkpoint):
+        context = self._context
+        if not context.is_on_lineage(checkpoint):
             return
-        for tier in orders.tiers.values():
+        for tier in context.tiers.values():
             with suppress(SnapshotNotFoundError):
-                pinned, held = tier.pin(checkpoint)
+                pinned, snapshot = tier.pin(checkpoint)
                 with pinned:
-                    if not held.persist:
+                    if not snapshot.persist:
                         pinned.request_upload()
                         logger.info(
                             "uploading checkpoint %s because a pod that holds part of it is terminating", checkpoint
                         )
                         self.wake()
 
-    def state(self) -> UploadState:
+    def get_state(self) -> UploadState:
         """Return the last committed checkpoint, the upload backlog and any current upload error."""
         with self._lock:
-            waiting = set(self._uncommitted) | {held.checkpoint for _, held in self._orders.pending()}
+            waiting = set(self._uncommitted) | {snapshot.checkpoint for _, snapshot in self._context.list_pending()}
             since, now = self._failing_since, self._clock()
             if not waiting:
                 self._waiting_since = None
@@ -179,238 +189,249 @@ class Uploads:
                 committed=self._committed,
                 pending=len(waiting),
                 failing_seconds=now - since if since is not None else 0.0,
-                progressing=self._run.parts_uploaded > self._taken_before,
+                progressing=self._repository.parts_uploaded > self._parts_at_last_failure,
                 waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
-                message=redact(self._message)[:MESSAGE_CHARACTERS],
+                message=redact(self._message)[:MAX_MESSAGE_CHARACTERS],
             )
 
-    def done(self) -> bool:
+    def is_done(self) -> bool:
         """Return whether no checkpoint is waiting to be uploaded or committed by this pod."""
         with self._lock:
-            return not self._uncommitted and not self._orders.pending()
+            return not self._uncommitted and not self._context.list_pending()
 
-    def unsaved(self) -> bool:
+    def has_unsaved_snapshot(self) -> bool:
         """Return whether any rank's newest snapshot is not marked for upload to S3."""
         return any(
-            copies and not copies[0].persist for copies in (t.list_snapshots() for t in self._orders.tiers.values())
+            snapshots and not snapshots[0].persist
+            for snapshots in (tier.list_snapshots() for tier in self._context.tiers.values())
         )
 
     # --- Methods for the upload thread ---
 
-    def _work(self) -> None:
+    def _upload_forever(self) -> None:
         failures = idle = 0
         while True:
             try:
-                self._record_going_back()
-                moved = self._upload_next() or self._commit_next() or self._delete_next()
+                self._record_rollback()
+                made_progress = self._upload_next() or self._commit_next() or self._delete_next()
             except (StoreError, DamagedCheckpointError) as error:
                 failures += 1
-                self._failed(str(error))
+                self._record_failure(str(error))
             except Exception as error:
                 logger.exception("checkpoint upload failed with an unexpected error")
                 failures += 1
-                self._failed(f"internal error: {error!r}")
+                self._record_failure(f"internal error: {error!r}")
             else:
                 failures = 0
-                self._recovered()
-                idle = 0 if moved else idle + 1
-                if not moved:
-                    self._wait(self._idle_seconds(idle))
+                self._record_success()
+                idle = 0 if made_progress else idle + 1
+                if not made_progress:
+                    self._wait(self._choose_idle_seconds(idle))
                 continue
             low, high = BACKOFF_SECONDS
             self._wait(random.uniform(0.5, 1.0) * min(high, low * 2 ** min(failures, 10)))
 
-    def _idle_seconds(self, idle: int) -> float:
-        low, high = WAIT_FOR_SHARDS_SECONDS
+    def _choose_idle_seconds(self, idle: int) -> float:
+        low, high = SHARD_POLL_SECONDS
         with self._lock:
             return min(high, low * 1.5 ** min(idle, 10)) if self._uncommitted else IDLE_SECONDS
 
     def _wait(self, seconds: float) -> None:
-        self._woken.wait(seconds)
-        self._woken.clear()
+        self._wakeup.wait(seconds)
+        self._wakeup.clear()
 
-    def _failed(self, message: str) -> None:
+    def _record_failure(self, message: str) -> None:
         with self._lock:
             first = self._failing_since is None
             if first:
                 self._failing_since = self._clock()
             self._message = message
-            self._taken_before = self._run.parts_uploaded
+            self._parts_at_last_failure = self._repository.parts_uploaded
         if first:
             logger.warning("checkpoint upload failed and will be retried: %s", message)
 
-    def _recovered(self) -> None:
+    def _record_success(self) -> None:
         with self._lock:
             since, self._failing_since, self._message = self._failing_since, None, ""
             if since is not None:  # other pods could not upload during the outage either, so restart their timeout
                 now = self._clock()
-                self._uncommitted = {c: replace(w, since=now) for c, w in self._uncommitted.items()}
+                self._uncommitted = {
+                    candidate: replace(waiting, since=now) for candidate, waiting in self._uncommitted.items()
+                }
         if since is not None:
             logger.info("checkpoint uploads recovered after %.0f s", self._clock() - since)
 
-    def _record_going_back(self) -> None:
+    def _record_rollback(self) -> None:
         """Record a rollback in S3 immediately, instead of with the attempt's first checkpoint.
 
         Otherwise a job that is recreated in the meantime would resume from the checkpoints that were rolled back. Nothing
         is written if S3 has no checkpoints, because an attempt record would then suggest that they were lost.
         """
-        orders = self._orders
-        gone_back = any(link.skips for link in orders.lineage if link.attempt == orders.attempt)
-        if not gone_back or orders.slot != 0 or orders.attempt == self._went_back:
+        context = self._context
+        is_rollback = any(link.skips for link in context.lineage if link.attempt == context.attempt)
+        if not is_rollback or context.slot != 0 or context.attempt == self._recorded_rollback_attempt:
             return
-        with suppress(WriteConflictError, NotOurs):  # the next commit logs these errors
-            if self._run.list_checkpoints():
+        with suppress(WriteConflictError, RunNotOwnedError):  # the next commit logs these errors
+            if self._repository.list_checkpoints():
                 if not self._claim():
                     return  # the operator has not requested the claim yet
-                self._run.record_lineage(orders.attempt, orders.lineage)
-        self._went_back = orders.attempt
+                self._repository.record_lineage(context.attempt, context.lineage)
+        self._recorded_rollback_attempt = context.attempt
 
     def _upload_next(self) -> bool:
         """Upload one shard of the newest pending checkpoint. Returns False if no upload is pending."""
-        orders = self._orders
-        waiting = [(rank, held) for rank, held in orders.pending() if orders.count(held.checkpoint)]
+        context = self._context
+        waiting = [
+            (rank, snapshot) for rank, snapshot in context.list_pending() if context.is_on_lineage(snapshot.checkpoint)
+        ]
         if not waiting:
             return False
-        rank, held = min(waiting, key=lambda item: (-item[1].checkpoint.step, item[0]))
-        tier = orders.tiers[rank]
+        rank, snapshot = min(waiting, key=lambda item: (-item[1].checkpoint.step, item[0]))
+        tier = context.tiers[rank]
         try:
-            pinned, payload = tier.open_verified(held.checkpoint)
+            pinned, payload = tier.open_verified(snapshot.checkpoint)
         except SnapshotNotFoundError:
             return True  # the snapshot was overwritten after it was listed
         except ShardCorrupt as error:
             logger.warning("skipping the upload of a corrupt snapshot: %s", error)
-            _settle(tier, held.checkpoint)
-            self._give_up(held.checkpoint)
+            _cancel_upload(tier, snapshot.checkpoint)
+            self._abandon(snapshot.checkpoint)
             return True
         try:
-            self._upload(rank, held, pinned, payload)
+            self._upload(rank, snapshot, pinned, payload)
         finally:
-            if not self._orders.count(held.checkpoint):
-                tier.discard(held.checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
+            if not self._context.is_on_lineage(snapshot.checkpoint):
+                tier.discard(snapshot.checkpoint)  # it was pinned when the other off-lineage snapshots were discarded
         return True
 
-    def _upload(self, rank: int, held: SnapshotHeader, pinned: PinnedBuffer, payload: memoryview) -> None:
-        began = self._clock()
+    def _upload(self, rank: int, snapshot: SnapshotHeader, pinned: PinnedBuffer, payload: memoryview) -> None:
+        started_at = self._clock()
         with pinned:
             record = ShardRecord(
                 rank=rank,
                 world_size=self._world_size,
-                checkpoint=held.checkpoint,
-                size_bytes=held.size_bytes,
+                checkpoint=snapshot.checkpoint,
+                size_bytes=snapshot.size_bytes,
                 crc32s=compute_checksums(payload),
                 best=read_best_checkpoint(payload),
             )
             try:
-                self._run.put_shard(record, MemoryReader(payload, lambda: self._orders.count(held.checkpoint)))
+                self._repository.put_shard(
+                    record, MemoryReader(payload, lambda: self._context.is_on_lineage(snapshot.checkpoint))
+                )
             except TransferCanceledError:
                 logger.info(
-                    "canceled the upload of checkpoint %s, which is not on the current lineage", held.checkpoint
+                    "canceled the upload of checkpoint %s, which is not on the current lineage", snapshot.checkpoint
                 )
             else:
-                self._shard_seconds = max(self._shard_seconds, self._clock() - began)
+                self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
                 # Queue the commit before marking the upload as finished, so that `is_done` is never true in between.
-                self._uploaded(held.checkpoint)
+                self._queue_commit(snapshot.checkpoint)
             pinned.finish_upload()
 
-    def _uploaded(self, checkpoint: CheckpointId) -> None:
+    def _queue_commit(self, checkpoint: CheckpointId) -> None:
         with self._lock:
             self._waiting_since = None
-            orders = self._orders
-            if orders.slot == 0 and orders.count(checkpoint) and checkpoint not in self._given_up:
-                self._uncommitted[checkpoint] = _Waiting(self._clock())
+            context = self._context
+            if context.slot == 0 and context.is_on_lineage(checkpoint) and checkpoint not in self._abandoned:
+                self._uncommitted[checkpoint] = _PendingCommit(self._clock())
 
     def _commit_next(self) -> bool:
         """Commit the oldest checkpoint whose shards are all in S3, and return whether there was one.
 
         Committing a newer one first would supersede it, although it may have the best evaluation loss.
         """
-        orders = self._orders
+        context = self._context
         with self._lock:
             waiting = sorted(self._uncommitted)
-        damaged: DamagedCheckpointError | None = None
+        corruption: DamagedCheckpointError | None = None
         for checkpoint in waiting:
             try:
                 if not self._claim():
                     return False
-                missing = self._run.commit(checkpoint, orders.lineage)
-            except (WriteConflictError, NotOurs) as error:
+                missing = self._repository.commit(checkpoint, context.lineage)
+            except (WriteConflictError, RunNotOwnedError) as error:
                 logger.warning("checkpoint %s cannot be committed: %s", checkpoint, error)
-                self._give_up(checkpoint)
+                self._abandon(checkpoint)
                 continue
             except DamagedCheckpointError as error:
-                damaged = damaged or error
+                corruption = corruption or error
                 continue
             if not missing:
-                self._commit_done(checkpoint)
-                self._deleting = self._delete_old(orders)
+                self._record_commit(checkpoint)
+                self._deletions = self._delete_expired(context)
                 self._delete_next()  # free space now, or a bucket with a quota may reject the next upload
                 return True
-            if self._waits_in_vain(checkpoint, len(missing)):
+            if self._has_commit_timed_out(checkpoint, len(missing)):
                 logger.warning(
                     "checkpoint %s cannot be committed: timed out waiting for the shards of ranks %s",
                     checkpoint,
                     missing[:8],
                 )
-                self._give_up(checkpoint)
-        if damaged is not None:
-            raise damaged
+                self._abandon(checkpoint)
+        if corruption is not None:
+            raise corruption
         return False
 
-    def _waits_in_vain(self, checkpoint: CheckpointId, missing: int) -> bool:
+    def _has_commit_timed_out(self, checkpoint: CheckpointId, missing: int) -> bool:
         with self._lock:
-            before = self._uncommitted.get(checkpoint)
-            if before is None:
+            pending = self._uncommitted.get(checkpoint)
+            if pending is None:
                 return False
-            if before.missing is None or missing < before.missing:
-                since = before.since if before.missing is None else self._clock()
-                self._uncommitted[checkpoint] = before = _Waiting(since, missing)
-            patience = max(GIVE_UP_SECONDS, SLOWER * self._shard_seconds)
-            return self._failing_since is None and self._clock() - before.since > patience
+            if pending.missing is None or missing < pending.missing:
+                since = pending.since if pending.missing is None else self._clock()
+                self._uncommitted[checkpoint] = pending = _PendingCommit(since, missing)
+            timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
+            return self._failing_since is None and self._clock() - pending.since > timeout_seconds
 
-    def _commit_done(self, checkpoint: CheckpointId) -> None:
-        self._committing()
-        self._went_back = 0  # S3 now has a checkpoint, so a rollback may need a record after all
+    def _record_commit(self, checkpoint: CheckpointId) -> None:
+        self._on_commit()
+        self._recorded_rollback_attempt = 0  # S3 now has a checkpoint, so a rollback may need a record after all
         with self._lock:
             self._waiting_since = None
-            if self._orders.count(checkpoint):
+            if self._context.is_on_lineage(checkpoint):
                 self._committed = max(checkpoint, self._committed or checkpoint)
             # Older ones that still wait for a shard are superseded.
-            self._uncommitted = {c: waiting for c, waiting in self._uncommitted.items() if c.step > checkpoint.step}
+            self._uncommitted = {
+                candidate: waiting
+                for candidate, waiting in self._uncommitted.items()
+                if candidate.step > checkpoint.step
+            }
         logger.info("checkpoint %s committed to S3", checkpoint)
 
-    def _give_up(self, checkpoint: CheckpointId) -> None:
+    def _abandon(self, checkpoint: CheckpointId) -> None:
         """Stop trying to commit a checkpoint that cannot be completed."""
         with self._lock:
-            self._given_up.add(checkpoint)
+            self._abandoned.add(checkpoint)
             self._uncommitted.pop(checkpoint, None)
 
     def _delete_next(self) -> bool:
         """Delete one expired checkpoint, if any. Deleting thousands of shards takes minutes, so uploads have priority."""
-        deleted = next(self._deleting, None)
+        deleted = next(self._deletions, None)
         if deleted is not None:
             logger.info("deleted checkpoint %s from S3", deleted)
         return deleted is not None
 
-    def _delete_old(self, orders: Orders) -> Iterator[CheckpointId]:
-        keep = self._orders.keep
+    def _delete_expired(self, context: UploadContext) -> Iterator[CheckpointId]:
+        keep = self._context.keep
 
-        def confirmed() -> bool:
-            now = self._orders
-            is_fresh = self._clock() - now.confirmed_at < self._deletion_seconds
-            return (now.attempt, now.keep) == (orders.attempt, keep) and is_fresh
+        def is_confirmed() -> bool:
+            current = self._context
+            is_fresh = self._clock() - current.confirmed_at < self._deletion_seconds
+            return (current.attempt, current.keep) == (context.attempt, keep) and is_fresh
 
         def may_delete() -> bool:
-            return confirmed() and self._owns(orders.attempt)
+            return is_confirmed() and self._owns(context.attempt)
 
-        if orders.attempt and confirmed():
-            yield from self._run.delete_expired(orders.attempt, orders.lineage, keep, may_delete)
-            if self._clock() - self._swept_at > SWEEP_EVERY_SECONDS:
-                before = datetime.now(UTC) - ORPHANS_AFTER
-                yield from self._run.delete_abandoned(orders.attempt, orders.lineage, before, may_delete)
-                self._swept_at = self._clock()
+        if context.attempt and is_confirmed():
+            yield from self._repository.delete_expired(context.attempt, context.lineage, keep, may_delete)
+            if self._clock() - self._last_gc_at > GC_INTERVAL_SECONDS:
+                before = datetime.now(UTC) - MIN_ORPHAN_AGE
+                yield from self._repository.delete_abandoned(context.attempt, context.lineage, before, may_delete)
+                self._last_gc_at = self._clock()
 
 
-def _settle(tier: MemoryTier, checkpoint: CheckpointId) -> None:
+def _cancel_upload(tier: MemoryTier, checkpoint: CheckpointId) -> None:
     try:
         pinned, _ = tier.pin(checkpoint)
     except SnapshotNotFoundError:

@@ -25,104 +25,104 @@ from ciuic_trainer.storage.s3 import (
     StoreRejectedError,
 )
 
-from .cache import NoRoom, ShardCache
+from .cache import CacheFullError, ShardCache
 
 logger = logging.getLogger(__name__)
 
-LOOK_SECONDS = 0.2
-AGAIN_SECONDS = 2.0
+POLL_SECONDS = 0.2
+RETRY_SECONDS = 2.0
 """The delay before a failed download is retried."""
-RENEWAL_SECONDS = 300.0
+CREDENTIAL_RENEWAL_SECONDS = 300.0
 """Rejected S3 credentials are retried for this long, because an updated Secret takes up to two minutes to reach a pod."""
 
 
-class Preload:
+class Prefetcher:
     """Downloads the files that ranks request, in one background thread."""
 
     def __init__(self, config: StoreConfig, cache: ShardCache | None) -> None:
         """Create a prefetcher that uses the endpoint, region and credentials of the checkpoint store."""
         self._config = config
         self._cache = cache
-        self._folder: Path | None = None
+        self._directory: Path | None = None
         self._problems: dict[str, DownloadProblem] = {}
         """The download errors last published to the ranks, keyed by file name."""
         self._problems_dir: Path | None = None
         self._stores: dict[str, Store] = {}
         self._denied_since: float | None = None
 
-    def follow(self, folder: Path) -> None:
+    def serve_directory(self, directory: Path) -> None:
         """Serve the download requests in the data directory of a new attempt. The first call starts the thread."""
-        first, self._folder = self._folder is None, folder
+        first, self._directory = self._directory is None, directory
         if first:
-            threading.Thread(target=self._work, name="prefetch", daemon=True).start()
+            threading.Thread(target=self._fetch_forever, name="prefetch", daemon=True).start()
 
-    def _work(self) -> None:
+    def _fetch_forever(self) -> None:
         while True:
             try:
-                moved = self._next()
+                made_progress = self._fetch_next()
             except Exception:
                 logger.exception("data prefetch failed with an unexpected error")
-                moved = False
-            if not moved:
-                time.sleep(AGAIN_SECONDS if self._problems else LOOK_SECONDS)
+                made_progress = False
+            if not made_progress:
+                time.sleep(RETRY_SECONDS if self._problems else POLL_SECONDS)
 
-    def _next(self) -> bool:
+    def _fetch_next(self) -> bool:
         """Fetch the first requested file that is missing. Returns False if none is missing or none can be fetched now."""
-        folder = self._folder
-        assert folder is not None
-        files = data_requests.read_requests(folder)
+        directory = self._directory
+        assert directory is not None
+        files = data_requests.read_requests(directory)
         names = {file.name for file in files}
-        for found in data_requests.list_downloaded(folder):
-            if found.name not in names:
-                found.unlink()  # before unlocking, so that a rank never sees a link to a file that can be evicted
+        for path in data_requests.list_downloaded(directory):
+            if path.name not in names:
+                path.unlink()  # before unlocking, so that a rank never sees a link to a file that can be evicted
         if self._cache is not None:
-            self._cache.keep(files)
+            self._cache.release_except(files)
         problems: dict[str, DownloadProblem] = {}
-        moved = False
+        made_progress = False
         for file in files:
             try:
-                moved = self._bring(folder, file)
-            except (StoreError, DamagedCheckpointError, NoRoom, OSError) as error:
-                problems[file.name] = DownloadProblem(str(error), self._lasts(file, error))
-            if moved:
+                made_progress = self._fetch_file(directory, file)
+            except (StoreError, DamagedCheckpointError, CacheFullError, OSError) as error:
+                problems[file.name] = DownloadProblem(str(error), self._is_permanent(file, error))
+            if made_progress:
                 break
         if not problems:
             self._denied_since = None
-        self._tell(folder, problems)
-        return moved
+        self._publish_problems(directory, problems)
+        return made_progress
 
-    def _bring(self, folder: Path, file: DataFile) -> bool:
+    def _fetch_file(self, directory: Path, file: DataFile) -> bool:
         """Download a file or link it from the cache. Returns False if it is present or another pod is downloading it."""
-        found = folder / file.name
+        path = directory / file.name
         bucket, _, key = file.url.removeprefix("s3://").partition("/")
         if file.crc32 is None or file.size_bytes is None:
-            if found.exists():
+            if path.exists():
                 return False
-            draft = found.with_name(f".{file.name}")
-            with draft.open("wb") as opened:
-                size_bytes = sum(opened.write(piece) for piece in self._content(bucket, key, file))
+            temporary = path.with_name(f".{file.name}")
+            with temporary.open("wb") as stream:
+                size_bytes = sum(stream.write(piece) for piece in self._read_content(bucket, key, file))
             if file.pieces and size_bytes != sum(piece.size_bytes for piece in file.pieces):
                 raise DamagedCheckpointError(f"a file in {file.url} is truncated; upload it again")
-            draft.rename(found)
+            temporary.rename(path)
             return True
         if self._cache is None:
             raise StoreRejectedError("token data in S3 requires a cache on the node's disk; set spec.cache")
-        if not self._cache.take(file):
+        if not self._cache.acquire(file):
             starts = range(0, file.size_bytes, PART_BYTES)
             parts = [(key, range(start, min(start + PART_BYTES, file.size_bytes))) for start in starts]
-            with closing(self._store(bucket).read_ranges(parts, lambda: True)) as pieces:
-                return self._cache.put(file, pieces)
-        if not found.is_symlink():
-            found.symlink_to(self._cache.place(file))
+            with closing(self._get_store(bucket).read_ranges(parts, lambda: True)) as chunks:
+                return self._cache.put(file, chunks)
+        if not path.is_symlink():
+            path.symlink_to(self._cache.get_path(file))
             return True
         return False
 
-    def _content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
+    def _read_content(self, bucket: str, key: str, file: DataFile) -> Iterable[bytes]:
         if file.pieces:
             parts = [(f"{key}/{piece.file}", range(piece.start, piece.end)) for piece in file.pieces]
-            return self._store(bucket).read_ranges(parts, lambda: True)
+            return self._get_store(bucket).read_ranges(parts, lambda: True)
         try:
-            return [self._store(bucket).get(key)[0]]
+            return [self._get_store(bucket).get(key)[0]]
         except StoreAuthenticationError:
             raise
         except (
@@ -133,27 +133,27 @@ class Preload:
                 return []
             raise
 
-    def _store(self, bucket: str) -> Store:
+    def _get_store(self, bucket: str) -> Store:
         if bucket not in self._stores:
             self._stores[bucket] = Store(
                 msgspec.structs.replace(self._config, bucket=bucket, prefix=""), "path in training"
             )
         return self._stores[bucket]
 
-    def _lasts(self, file: DataFile, error: Exception) -> bool:
+    def _is_permanent(self, file: DataFile, error: Exception) -> bool:
         """Return whether a download error is permanent. A corrupt download is retried once."""
         if isinstance(error, StoreAuthenticationError):
             now = time.monotonic()
             self._denied_since = self._denied_since or now
-            return now - self._denied_since > RENEWAL_SECONDS
+            return now - self._denied_since > CREDENTIAL_RENEWAL_SECONDS
         if isinstance(error, DamagedCheckpointError):
             return file.name in self._problems
         return isinstance(error, (ObjectNotFoundError, StoreRejectedError, PermissionError))
 
-    def _tell(self, folder: Path, problems: dict[str, DownloadProblem]) -> None:
+    def _publish_problems(self, directory: Path, problems: dict[str, DownloadProblem]) -> None:
         for name, problem in problems.items():
             if self._problems.get(name) != problem:
                 logger.warning("cannot download %s: %s", name, problem.message)
-        if (folder, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
-            data_requests.write_problems(folder, problems)
-        self._problems_dir, self._problems = folder, problems
+        if (directory, problems) != (self._problems_dir, self._problems) and (problems or self._problems):
+            data_requests.write_problems(directory, problems)
+        self._problems_dir, self._problems = directory, problems

@@ -13,22 +13,22 @@ from typing import Any
 from msgspec.structs import asdict
 
 from ciuic_api.wire.messages import Stack
-from ciuic_trainer.agent.ranks.group import Subject
-from ciuic_trainer.agent.ranks.processes import descendants
+from ciuic_trainer.agent.ranks.group import RankInfo
+from ciuic_trainer.agent.ranks.processes import list_descendants
 from ciuic_trainer.ipc import flight_recorder
 from ciuic_trainer.system import cgroup_memory
 
 from . import stacks
 
-BETWEEN_SECONDS = 1.0
-FRAMES = 12
-FRAME_CHARACTERS = 160
-CHILDREN = 64
+SAMPLE_INTERVAL_SECONDS = 1.0
+MAX_FRAMES = 12
+MAX_FRAME_CHARACTERS = 160
+MAX_CHILDREN = 64
 """At most this many child processes are inspected per rank, which usually fits between the rank's two stack samples."""
-CHILDREN_SECONDS = 3.0
+CHILDREN_TIMEOUT_SECONDS = 3.0
 """No further child processes are inspected once the inspection of a rank has taken this long."""
-COLLECTIVES = 100
-FILE_CHARACTERS = 64 * 1024
+MAX_COLLECTIVES = 100
+MAX_FILE_CHARACTERS = 64 * 1024
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 POD_FILES = (
     "/sys/fs/cgroup/memory.events",
@@ -40,110 +40,110 @@ POD_FILES = (
 """The cgroup v2, cgroup v1 and /proc files that are included in diagnostics if they exist."""
 
 
-def known(subjects: Sequence[Subject]) -> dict[str, Any]:
+def summarize_ranks(targets: Sequence[RankInfo]) -> dict[str, Any]:
     """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any process."""
-    ranks = [{"rank": one.rank, "exit_code": one.exit_code, **_kept(one)} for one in subjects]
-    return {"ranks": ranks, **_pod()}
+    ranks = [{"rank": entry.rank, "exit_code": entry.exit_code, **_describe_progress(entry)} for entry in targets]
+    return {"ranks": ranks, **_inspect_pod()}
 
 
-def _pod() -> dict[str, Any]:
+def _inspect_pod() -> dict[str, Any]:
     """Return the pod's memory usage and the kernel's memory and load statistics."""
-    files = {path: text for path in POD_FILES if (text := _read(path))}
+    files = {path: text for path in POD_FILES if (text := _read_file(path))}
     return {"memory": vars(cgroup_memory.read_memory_stats()), "pod": files}
 
 
-def _kept(subject: Subject) -> dict[str, Any]:
-    return {"progress": dict(subject.progress), "last_lines": list(subject.lines)}
+def _describe_progress(target: RankInfo) -> dict[str, Any]:
+    return {"progress": dict(target.progress), "last_lines": list(target.lines)}
 
 
-def collect(subjects: Sequence[Subject]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
+def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
     """Inspect all running ranks in parallel. Returns stack summaries for the operator and the full diagnostics document.
 
     This takes about two seconds, and at most seven even if processes cannot be read.
     """
-    living = [(subject.pid, subject) for subject in subjects if subject.pid is not None]
-    with ThreadPoolExecutor(max_workers=len(living) or 1) as each:
-        found = list(each.map(lambda one: _look(one[0], one[1], len(living)), living))
-    return tuple(told for told, _ in found), {"ranks": [whole for _, whole in found], **_pod()}
+    running = [(target.pid, target) for target in targets if target.pid is not None]
+    with ThreadPoolExecutor(max_workers=len(running) or 1) as pool:
+        results = list(pool.map(lambda entry: _inspect_rank(entry[0], entry[1], len(running)), running))
+    return tuple(summary for summary, _ in results), {"ranks": [details for _, details in results], **_inspect_pod()}
 
 
-def _look(started: int, subject: Subject, ranks: int) -> tuple[Stack, dict[str, Any]]:
+def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Stack, dict[str, Any]]:
     """Sample a rank's stacks twice to see whether it is progressing, and inspect its children in between.
 
     The process that writes the progress record is preferred, because `root_pid` may be a wrapper shell.
     """
-    tells = subject.progress.get("pid", 0)  # this is the agent's PID until the rank first writes its record
-    below = descendants(started)
-    pid = tells if tells in below else started
-    began, cpu = time.monotonic(), _cpu_seconds(pid)
-    flight_recorder.request_dump(subject.collectives_file)
-    before, _ = stacks.read(pid)
-    again_at = time.monotonic() + BETWEEN_SECONDS
-    others = [child for child in below if child != pid]
-    children = _children(others, began + CHILDREN_SECONDS)
-    time.sleep(max(0.0, again_at - time.monotonic()))
-    state = _state(pid)
-    after, unread = stacks.read(pid)
-    main = next((threads[0].frames for threads in (after, before) if threads), ())
-    elapsed = max(time.monotonic() - began, 0.001)
-    calls = flight_recorder.read_dump(subject.collectives_file)
-    share = round(max(0.0, _cpu_seconds(pid) - cpu) / elapsed, 2)
-    told = Stack(
-        rank=subject.rank,
+    reporting_pid = target.progress.get("pid", 0)  # this is the agent's PID until the rank first writes its record
+    descendant_pids = list_descendants(root_pid)
+    pid = reporting_pid if reporting_pid in descendant_pids else root_pid
+    started_at, initial_cpu_seconds = time.monotonic(), _read_cpu_seconds(pid)
+    flight_recorder.request_dump(target.collectives_file)
+    before, _ = stacks.read_stacks(pid)
+    second_sample_at = time.monotonic() + SAMPLE_INTERVAL_SECONDS
+    others = [child for child in descendant_pids if child != pid]
+    children = _inspect_children(others, started_at + CHILDREN_TIMEOUT_SECONDS)
+    time.sleep(max(0.0, second_sample_at - time.monotonic()))
+    state = _read_process_state(pid)
+    after, stack_error = stacks.read_stacks(pid)
+    main_frames = next((threads[0].frames for threads in (after, before) if threads), ())
+    elapsed = max(time.monotonic() - started_at, 0.001)
+    calls = flight_recorder.read_dump(target.collectives_file)
+    cpu_share = round(max(0.0, _read_cpu_seconds(pid) - initial_cpu_seconds) / elapsed, 2)
+    summary = Stack(
+        rank=target.rank,
         process_state=state,
-        cpu_share=share,
-        frames=tuple(frame[:FRAME_CHARACTERS] for frame in main[:FRAMES]),
-        collectives=flight_recorder.select_for_report(calls, ranks),
+        cpu_share=cpu_share,
+        frames=tuple(frame[:MAX_FRAME_CHARACTERS] for frame in main_frames[:MAX_FRAMES]),
+        collectives=flight_recorder.select_for_report(calls, rank_count),
     )
-    whole = {
-        "rank": subject.rank,
+    details = {
+        "rank": target.rank,
         "pid": pid,
         "process_state": state,
-        "waits_in_kernel": _read(f"/proc/{pid}/wchan"),
-        "cpu_share": share,
+        "waits_in_kernel": _read_file(f"/proc/{pid}/wchan"),
+        "cpu_share": cpu_share,
         "stacks": [[asdict(thread) for thread in threads] for threads in (before, after)],
-        "unread": unread,
-        "collectives": [asdict(call) for call in calls[-COLLECTIVES:]],
+        "unread": stack_error,
+        "collectives": [asdict(call) for call in calls[-MAX_COLLECTIVES:]],
         **children,
-        **_kept(subject),
+        **_describe_progress(target),
     }
-    return told, whole
+    return summary, details
 
 
-def _children(living: list[int], until: float) -> dict[str, Any]:
+def _inspect_children(pids: list[int], deadline: float) -> dict[str, Any]:
     """Return the state and stacks of child processes, such as data loader workers, and the number skipped."""
-    seen = [
+    children = [
         {
             "pid": child,
-            "name": _read(f"/proc/{child}/comm").strip(),
-            "process_state": _state(child),
-            "waits_in_kernel": _read(f"/proc/{child}/wchan"),
-            "stacks": [asdict(thread) for thread in stacks.read(child)[0]],
+            "name": _read_file(f"/proc/{child}/comm").strip(),
+            "process_state": _read_process_state(child),
+            "waits_in_kernel": _read_file(f"/proc/{child}/wchan"),
+            "stacks": [asdict(thread) for thread in stacks.read_stacks(child)[0]],
         }
-        for child in living[:CHILDREN]
-        if time.monotonic() < until
+        for child in pids[:MAX_CHILDREN]
+        if time.monotonic() < deadline
     ]
-    return {"children": seen, "children_left_out": len(living) - len(seen)}
+    return {"children": children, "children_left_out": len(pids) - len(children)}
 
 
-def _state(pid: int) -> str:
-    fields = _stat(pid)
+def _read_process_state(pid: int) -> str:
+    fields = _read_stat(pid)
     return fields[0] if fields else ""
 
 
-def _cpu_seconds(pid: int) -> float:
+def _read_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of all threads of a process, in seconds."""
-    fields = _stat(pid)
+    fields = _read_stat(pid)
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND if fields else 0.0
 
 
-def _stat(pid: int) -> list[str]:
+def _read_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat that follow the process name."""
-    return _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    return _read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
 
 
-def _read(path: str) -> str:
+def _read_file(path: str) -> str:
     try:
-        return Path(path).read_text(errors="replace")[:FILE_CHARACTERS]
+        return Path(path).read_text(errors="replace")[:MAX_FILE_CHARACTERS]
     except OSError:
         return ""

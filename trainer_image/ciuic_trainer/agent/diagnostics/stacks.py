@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 
 import msgspec
 
-READ_SECONDS = 2.0
+READ_TIMEOUT_SECONDS = 2.0
 """The timeout for py-spy. It usually needs 16 ms, but can block on a process that is stuck in the kernel."""
 PATH_PARTS = 3
 
@@ -36,27 +36,29 @@ class ThreadStack(msgspec.Struct, frozen=True):
     """The stack frames in the form `file:line function`, innermost first."""
 
 
-def read(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
+def read_stacks(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
     """Return the stacks of a process, main thread first, and an error message if they could not be read."""
     program = str(Path(sys.executable).with_name("py-spy"))
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     try:
         # The exit code is unreliable, because the agent may reap the child before `run` does.
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=READ_SECONDS, check=False)
-        threads = msgspec.json.decode(done.stdout or b"[]", type=list[_Thread])
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=READ_TIMEOUT_SECONDS, check=False
+        )
+        threads = msgspec.json.decode(result.stdout or b"[]", type=list[_Thread])
     except (OSError, subprocess.TimeoutExpired, msgspec.DecodeError) as error:
         return (), str(error)
     if not threads:
-        return (), done.stderr.decode(errors="replace").strip()
+        return (), result.stderr.decode(errors="replace").strip()
     threads.sort(key=lambda thread: thread.os_thread_id != pid)
-    return tuple(_told(thread) for thread in threads), ""
+    return tuple(_convert_thread(thread) for thread in threads), ""
 
 
-def _told(thread: _Thread) -> ThreadStack:
-    frames = tuple(f"{_short(frame.filename)}:{frame.line} {frame.name}" for frame in thread.frames)
+def _convert_thread(thread: _Thread) -> ThreadStack:
+    frames = tuple(f"{_shorten_path(frame.filename)}:{frame.line} {frame.name}" for frame in thread.frames)
     return ThreadStack(thread.thread_name or "", thread.owns_gil, frames)
 
 
-def _short(path: str) -> str:
+def _shorten_path(path: str) -> str:
     """Shorten a source path to its last components, such as `distributed/nn/functional.py`."""
     return "/".join(PurePosixPath(path).parts[-PATH_PARTS:])

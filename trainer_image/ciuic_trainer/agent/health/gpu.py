@@ -16,82 +16,85 @@ from .nvml import LOST_XID, GpuState, Nvml, Xid
 
 logger = logging.getLogger(__name__)
 
-LOOK_SECONDS = 5.0
-SILENT_SECONDS = 10.0
+POLL_SECONDS = 5.0
+DRIVER_TIMEOUT_SECONDS = 10.0
 """The GPU driver is unresponsive if a query takes longer than this. Initialization may be slower and is not timed."""
-MATTERS_SECONDS = 1800.0
+XID_RETENTION_SECONDS = 1800.0
 """An XID error is no longer reported after this time, because it is unlikely to explain a later failure."""
-Answer = TypeVar("Answer")
+Result = TypeVar("Answer")
 
 
-class GpuWatch:
+class GpuMonitor:
     """Polls NVML for GPU faults in a dedicated thread, because a hung driver blocks its caller forever."""
 
-    def __init__(self, changed: Callable[[], None]) -> None:
+    def __init__(self, on_change: Callable[[], None]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever the GPU faults change."""
-        self._changed = changed
+        self._on_change = on_change
         self._errors: dict[int, dict[int, float]] = {}
         """The time of each XID, by GPU. All are retained, because a harmless error may follow a serious one."""
-        self._noted: tuple[GpuFault, ...] = ()
+        self._faults: tuple[GpuFault, ...] = ()
         self._states: tuple[GpuState, ...] = ()
-        self._asked_at = math.inf
+        self._query_started_at = math.inf
         """The monotonic start time of the pending driver query, or infinity if there is none."""
 
     @property
-    def told(self) -> tuple[GpuFault, ...]:
+    def faults(self) -> tuple[GpuFault, ...]:
         """The current GPU faults. Poll this property, because an unresponsive driver does not trigger `on_change`."""
-        is_silent = time.monotonic() - self._asked_at > SILENT_SECONDS
-        return (*self._noted, GpuFault(gpu=0, unresponsive=True)) if is_silent else self._noted
+        is_unresponsive = time.monotonic() - self._query_started_at > DRIVER_TIMEOUT_SECONDS
+        return (*self._faults, GpuFault(gpu=0, unresponsive=True)) if is_unresponsive else self._faults
 
-    def evidence(self) -> dict[str, Any]:
+    def get_diagnostics(self) -> dict[str, Any]:
         """Return the GPU faults and the last sampled usage counters, which usually predate a rank's exit."""
-        return {"gpus": [asdict(fault) for fault in self.told], "gpu_use": [vars(state.use) for state in self._states]}
+        return {
+            "gpus": [asdict(fault) for fault in self.faults],
+            "gpu_use": [vars(state.usage) for state in self._states],
+        }
 
     def start(self) -> None:
-        threading.Thread(target=self._look, name="gpus", daemon=True).start()
+        threading.Thread(target=self._poll_forever, name="gpus", daemon=True).start()
 
-    def begin(self) -> None:
+    def begin_attempt(self) -> None:
         """Clear the XID errors of the previous attempt. Recovery actions that the driver requires are still reported."""
         self._errors = {}
-        self._noted = self._told_of(self._states)  # ranks may start before the next poll
+        self._faults = self._list_faults(self._states)  # ranks may start before the next poll
 
-    def _look(self) -> None:
+    def _poll_forever(self) -> None:
         try:
             nvml = Nvml()
-            states = self._answer(nvml.read_states)
+            states = self._run_query(nvml.read_states)
             while True:
-                self._note(states)
-                began = time.monotonic()
-                event = self._answer(lambda: nvml.wait_for_xid(int(LOOK_SECONDS * 1000)))
-                if event is None and time.monotonic() - began < LOOK_SECONDS / 2:
-                    time.sleep(LOOK_SECONDS)  # the wait returns early if a GPU is lost or does not support events
+                self._update_faults(states)
+                started_at = time.monotonic()
+                event = self._run_query(lambda: nvml.wait_for_xid(int(POLL_SECONDS * 1000)))
+                if event is None and time.monotonic() - started_at < POLL_SECONDS / 2:
+                    time.sleep(POLL_SECONDS)  # the wait returns early if a GPU is lost or does not support events
                 if event is not None:
-                    self._hear(event)
-                    self._note(states)  # report now, because the next query may hang after this error
-                states = self._answer(nvml.read_states)
+                    self._record_xid(event)
+                    self._update_faults(states)  # report now, because the next query may hang after this error
+                states = self._run_query(nvml.read_states)
         except NVMLError as error:
             logger.warning("GPU monitoring is disabled: %s", error)
 
-    def _answer(self, ask: Callable[[], Answer]) -> Answer:
-        self._asked_at = time.monotonic()
+    def _run_query(self, query: Callable[[], Result]) -> Result:
+        self._query_started_at = time.monotonic()
         try:
-            return ask()
+            return query()
         finally:
-            self._asked_at = math.inf
+            self._query_started_at = math.inf
 
-    def _hear(self, event: Xid) -> None:
+    def _record_xid(self, event: Xid) -> None:
         logger.warning("GPU %s: XID %s", event.gpu, event.number)
         self._errors.setdefault(event.gpu, {})[event.number] = time.monotonic()
 
-    def _note(self, states: tuple[GpuState, ...]) -> None:
+    def _update_faults(self, states: tuple[GpuState, ...]) -> None:
         self._states = states
-        now = self._told_of(states)
-        if now != self._noted:
-            self._noted = now
-            self._changed()
+        faults = self._list_faults(states)
+        if faults != self._faults:
+            self._faults = faults
+            self._on_change()
 
-    def _told_of(self, states: tuple[GpuState, ...]) -> tuple[GpuFault, ...]:
-        since = time.monotonic() - MATTERS_SECONDS
+    def _list_faults(self, states: tuple[GpuState, ...]) -> tuple[GpuFault, ...]:
+        since = time.monotonic() - XID_RETENTION_SECONDS
         faults: list[GpuFault] = []
         for gpu, state in enumerate(states):
             xids = [xid for xid, seen_at in self._errors.get(gpu, {}).items() if seen_at > since]

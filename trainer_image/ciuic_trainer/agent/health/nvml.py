@@ -25,7 +25,7 @@ class Xid:
 
 
 @dataclass(frozen=True, kw_only=True)
-class GpuUse:
+class GpuUsage:
     """The usage counters of one GPU. A counter that the driver does not provide is 0."""
 
     used_bytes: int = 0
@@ -39,7 +39,7 @@ class GpuUse:
 class GpuState:
     """The health and usage of one GPU."""
 
-    use: GpuUse = GpuUse()
+    usage: GpuUsage = GpuUsage()
     lost: bool = False
     recovery: int = 0
     """The action required before the GPU is usable again (`nvmlDeviceGpuRecoveryAction_t`), or 0 if none is known."""
@@ -100,10 +100,10 @@ def _read_state(device: Any) -> GpuState:
         code = error.value
     if code == pynvml.NVML_ERROR_GPU_IS_LOST:
         return GpuState(lost=True)
-    return GpuState(use=_read_usage(device), recovery=recovery)
+    return GpuState(usage=_read_usage(device), recovery=recovery)
 
 
-def _read_usage(device: Any) -> GpuUse:
+def _read_usage(device: Any) -> GpuUsage:
     counters: dict[str, int] = {}
     with suppress(NVMLError):
         memory = pynvml.nvmlDeviceGetMemoryInfo(device)
@@ -114,4 +114,4 @@ def _read_usage(device: Any) -> GpuUse:
         counters["uncorrected_errors"] = pynvml.nvmlDeviceGetTotalEccErrors(
             device, pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, pynvml.NVML_VOLATILE_ECC
         )
-    return GpuUse(**counters)
+    return GpuUsage(**counters)

@@ -15,18 +15,18 @@ from stat import S_ISDIR
 from ciuic_trainer.system import cgroup_memory
 from ciuic_trainer.system.cgroup_memory import MemoryStats, format_bytes
 
-LOOK_SECONDS = 5.0
-SHORT = 0.05
+POLL_SECONDS = 5.0
+MIN_FREE_FRACTION = 0.05
 """A warning is raised when less than this fraction of a resource is free."""
-SHORT_ON_NODE = 0.12
+MIN_NODE_FREE_FRACTION = 0.12
 """The warning threshold for the node's disk. The kubelet evicts pods below 10% free space or 5% free inodes."""
-MORE = 0.05
+HYSTERESIS_FRACTION = 0.05
 """A warning clears only when the free fraction exceeds its threshold by this margin."""
-STALLED = 0.10
-PLENTY_BYTES = 100 * 2**30
-PLENTY_FILES = 10**6
+MAX_STALLED_FRACTION = 0.10
+SUFFICIENT_BYTES = 100 * 2**30
+SUFFICIENT_INODES = 10**6
 """A volume with this many free bytes or inodes raises no warning, however small a fraction of it they are."""
-FILES = frozenset(
+FILE_SYSTEMS = frozenset(
     {"overlay", "tmpfs", "ext4", "xfs", "btrfs", "zfs", "nfs", "nfs4", "ceph", "cephfs", "lustre", "gpfs"}
 )
 """The file system types that are monitored for free space, in addition to FUSE mounts."""
@@ -37,118 +37,122 @@ class Volume:
     path: str
     free_bytes: int
     size_bytes: int
-    free_files: int = 0
+    free_inodes: int = 0
     """The number of free inodes."""
-    files: int = 0
+    total_inodes: int = 0
     """The total number of inodes, or 0 if the file system does not count them."""
-    of_node: bool = False
+    is_node_disk: bool = False
     """Whether the volume is on the node's disk, which all pods of the node share."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Room:
+class Headroom:
     """The remaining capacity of one resource, with the warning to report if it is below the threshold."""
 
-    what: str
-    left: float
+    resource: str
+    free_fraction: float
     """The fraction of the resource that is free, from 0 to 1."""
-    short: float = SHORT
-    sentence: str
+    threshold: float = MIN_FREE_FRACTION
+    message: str
 
 
-def told(known: Mapping[str, str], rooms: Iterable[Room]) -> dict[str, str]:
+def update_warnings(previous: Mapping[str, str], headrooms: Iterable[Headroom]) -> dict[str, str]:
     """Return the warning for each resource that is running low. Warnings in `previous` keep their text."""
     return {
-        room.what: known.get(room.what, room.sentence)
-        for room in rooms
-        if room.left < room.short + (MORE if room.what in known else 0.0)
+        headroom.resource: previous.get(headroom.resource, headroom.message)
+        for headroom in headrooms
+        if headroom.free_fraction < headroom.threshold + (HYSTERESIS_FRACTION if headroom.resource in previous else 0.0)
     }
 
 
-def rooms(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator[Room]:
+def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator[Headroom]:
     """Yield the remaining capacity of the pod's memory and volumes. Each message is meant to follow the pod's name."""
-    raise_it = "raise limits.memory of the trainer container in spec.podTemplate"
+    memory_advice = "raise limits.memory of the trainer container in spec.podTemplate"
     if memory.limit_bytes:
         used = f"{format_bytes(memory.used_bytes)} of {format_bytes(memory.limit_bytes)}"
-        yield Room(
-            what="memory",
-            left=1 - memory.used_bytes / memory.limit_bytes,
-            sentence=f"uses {used} of memory and will be killed at the limit; {raise_it}",
+        yield Headroom(
+            resource="memory",
+            free_fraction=1 - memory.used_bytes / memory.limit_bytes,
+            message=f"uses {used} of memory and will be killed at the limit; {memory_advice}",
         )
     share = f"{memory.stalled:.0%} of the last minute"
-    yield Room(
-        what="pressure",
-        left=1 - memory.stalled,
-        short=1 - STALLED,
-        sentence=f"was stalled waiting for memory for {share}; {raise_it}",
+    yield Headroom(
+        resource="pressure",
+        free_fraction=1 - memory.stalled,
+        threshold=1 - MAX_STALLED_FRACTION,
+        message=f"was stalled waiting for memory for {share}; {memory_advice}",
     )
     for volume in volumes:
         free = f"{format_bytes(volume.free_bytes)} of {format_bytes(volume.size_bytes)}"
-        left = volume.free_bytes / volume.size_bytes
-        if volume.of_node:
-            sentence = f"has {free} left on its node's disk, and the kubelet evicts pods below 10%; free disk space"
-            yield Room(what="node", left=left, short=SHORT_ON_NODE, sentence=sentence)
-        elif volume.free_bytes < PLENTY_BYTES:
+        free_fraction = volume.free_bytes / volume.size_bytes
+        if volume.is_node_disk:
+            message = f"has {free} left on its node's disk, and the kubelet evicts pods below 10%; free disk space"
+            yield Headroom(
+                resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
+            )
+        elif volume.free_bytes < SUFFICIENT_BYTES:
             remedy = "raise memory.shm" if volume.path == "/dev/shm" else "free space or enlarge the volume"
-            sentence = f"has {free} left in {volume.path}; {remedy}"
-            yield Room(what=volume.path, left=left, sentence=sentence)
-        if volume.files and 0 <= volume.free_files < PLENTY_FILES:  # Ceph reports -1
-            where = (
-                "on its node's disk, and the kubelet evicts pods below 5%" if volume.of_node else f"in {volume.path}"
+            message = f"has {free} left in {volume.path}; {remedy}"
+            yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
+        if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
+            location = (
+                "on its node's disk, and the kubelet evicts pods below 5%"
+                if volume.is_node_disk
+                else f"in {volume.path}"
             )
-            yield Room(
-                what=f"files {volume.path}",
-                left=volume.free_files / volume.files,
-                short=SHORT_ON_NODE if volume.of_node else SHORT,
-                sentence=f"has {volume.free_files} inodes left {where}; delete unused files",
+            yield Headroom(
+                resource=f"files {volume.path}",
+                free_fraction=volume.free_inodes / volume.total_inodes,
+                threshold=MIN_NODE_FREE_FRACTION if volume.is_node_disk else MIN_FREE_FRACTION,
+                message=f"has {volume.free_inodes} inodes left {location}; delete unused files",
             )
 
 
-def volumes(mounts: str, beside: Path) -> Iterator[Volume]:
+def list_volumes(mounts: str, memory_dir: Path) -> Iterator[Volume]:
     """Yield the writable volumes in the text of /proc/self/mounts, except the memory tier, which is full by design."""
-    node = Path("/etc/hosts").stat().st_dev  # the kubelet mounts this file from the node's disk
-    seen = {beside.stat().st_dev} - {node}
+    node_device = Path("/etc/hosts").stat().st_dev  # the kubelet mounts this file from the node's disk
+    seen = {memory_dir.stat().st_dev} - {node_device}
     for line in mounts.splitlines():
         _, path, kind, options, *_ = line.split()
-        if "rw" not in options.split(",") or not (kind in FILES or kind.startswith("fuse.")):
+        if "rw" not in options.split(",") or not (kind in FILE_SYSTEMS or kind.startswith("fuse.")):
             continue
         with suppress(OSError):  # the volume may have been unmounted
-            found, free = Path(path).stat(), os.statvfs(path)
-            of_node = kind == "overlay" or found.st_dev == node
-            device = node if of_node else found.st_dev
-            if device not in seen and free.f_blocks and S_ISDIR(found.st_mode):
+            status, usage = Path(path).stat(), os.statvfs(path)
+            is_node_disk = kind == "overlay" or status.st_dev == node_device
+            device = node_device if is_node_disk else status.st_dev
+            if device not in seen and usage.f_blocks and S_ISDIR(status.st_mode):
                 seen.add(device)
                 yield Volume(
                     path=path,
-                    free_bytes=free.f_bavail * free.f_frsize,
-                    size_bytes=free.f_blocks * free.f_frsize,
-                    free_files=free.f_favail,
-                    files=free.f_files,
-                    of_node=of_node,
+                    free_bytes=usage.f_bavail * usage.f_frsize,
+                    size_bytes=usage.f_blocks * usage.f_frsize,
+                    free_inodes=usage.f_favail,
+                    total_inodes=usage.f_files,
+                    is_node_disk=is_node_disk,
                 )
 
 
-class ShortageWatch:
+class ResourceMonitor:
     """Polls memory and disk usage in a dedicated thread, because a network volume can block forever."""
 
-    def __init__(self, memory_tier: Path, changed: Callable[[], None]) -> None:
+    def __init__(self, memory_tier: Path, on_change: Callable[[], None]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever a resource warning is raised or cleared."""
         self._memory_tier = memory_tier
-        self._changed = changed
-        self._known: Mapping[str, str] = {}
+        self._on_change = on_change
+        self._warnings: Mapping[str, str] = {}
 
     def start(self) -> None:
-        threading.Thread(target=self._look_forever, name="resources", daemon=True).start()
+        threading.Thread(target=self._poll_forever, name="resources", daemon=True).start()
 
     @property
-    def told(self) -> tuple[str, ...]:
-        return tuple(self._known.values())
+    def warnings(self) -> tuple[str, ...]:
+        return tuple(self._warnings.values())
 
-    def _look_forever(self) -> None:
+    def _poll_forever(self) -> None:
         while True:
-            found = volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
-            now = told(self._known, rooms(cgroup_memory.read_memory_stats(), found))
-            if now != self._known:
-                self._known = now
-                self._changed()
-            time.sleep(LOOK_SECONDS)
+            volumes = list_volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
+            warnings = update_warnings(self._warnings, compute_headroom(cgroup_memory.read_memory_stats(), volumes))
+            if warnings != self._warnings:
+                self._warnings = warnings
+                self._on_change()
+            time.sleep(POLL_SECONDS)

@@ -9,22 +9,22 @@ from http.client import HTTPException, HTTPResponse, HTTPSConnection
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
-from ciuic_trainer.agent.checkpoints.pod_tier import Copy
+from ciuic_trainer.agent.checkpoints.pod_tier import PeerShard
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.shard_reader import ShardStream
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 
 PATH = "/v1/peer"
-SCHEME = "Bearer"
-CHECKSUM, DUE = "X-Ciuic-Crc32", "X-Ciuic-Persist"
-SILENT_SECONDS = 10.0
-PIECE_BYTES = 1024**2
+AUTH_SCHEME = "Bearer"
+CHECKSUM_HEADER, PERSIST_HEADER = "X-Ciuic-Crc32", "X-Ciuic-Persist"
+TIMEOUT_SECONDS = 10.0
+CHUNK_BYTES = 1024**2
 
 
 def read_shard(
-    listener: Listener | None, token: str, checkpoint: CheckpointId, wanted: Callable[[], bool], rank: int
-) -> Copy:
+    listener: Listener | None, token: str, checkpoint: CheckpointId, is_needed: Callable[[], bool], rank: int
+) -> PeerShard:
     """Open a stream of one rank's checkpoint shard from a peer's memory.
 
     Opening or reading raises an error if the peer is unreachable, the shard is missing or corrupt, or `is_needed` returns
@@ -34,13 +34,13 @@ def read_shard(
     if listener is None:
         raise StoreUnreachableError("the peer's address is not known yet")
     host, _, port = listener.address.rpartition(":")
-    connection = HTTPSConnection(host, int(port), timeout=SILENT_SECONDS, context=_any_certificate())
+    connection = HTTPSConnection(host, int(port), timeout=TIMEOUT_SECONDS, context=_create_unverified_context())
     try:
         connection.connect()
         certificate = connection.sock.getpeercert(binary_form=True)
         if hashlib.sha256(certificate or b"").hexdigest() != listener.certificate:
             raise StoreUnreachableError("the server at the peer's address has an unexpected TLS certificate")
-        headers = {"Authorization": f"{SCHEME} {token}"}
+        headers = {"Authorization": f"{AUTH_SCHEME} {token}"}
         connection.request("GET", f"{PATH}/{rank}/{checkpoint}", headers=headers)
         response = connection.getresponse()
         if response.status == HTTPStatus.FORBIDDEN:
@@ -49,29 +49,31 @@ def read_shard(
             raise DamagedCheckpointError(
                 f"the peer does not have checkpoint {checkpoint} of rank {rank} (HTTP {response.status})"
             )
-        size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM])
-        due = response.headers[DUE] == "1"
+        size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM_HEADER])
+        persist = response.headers[PERSIST_HEADER] == "1"
     except (OSError, HTTPException) as error:
         connection.close()
         raise StoreUnreachableError(f"the peer is not responding: {error}") from error
     except (DamagedCheckpointError, StoreUnreachableError):
         connection.close()
         raise
-    return Copy(ShardStream(size_bytes, _checked(connection, response, (size_bytes, crc), wanted)), due)
+    return PeerShard(
+        ShardStream(size_bytes, _stream_verified(connection, response, (size_bytes, crc), is_needed)), persist
+    )
 
 
-def _checked(
-    connection: HTTPSConnection, response: HTTPResponse, expected: tuple[int, int], wanted: Callable[[], bool]
+def _stream_verified(
+    connection: HTTPSConnection, response: HTTPResponse, expected: tuple[int, int], is_needed: Callable[[], bool]
 ) -> Generator[memoryview, None, None]:
     """Yield the response in chunks, withholding the last one until the size and CRC-32 have been verified."""
     size_bytes = crc = 0
     last = memoryview(b"")
     try:
-        while piece := response.read(PIECE_BYTES):
-            if not wanted():
+        while chunk := response.read(CHUNK_BYTES):
+            if not is_needed():
                 raise TransferCanceledError
             yield last
-            size_bytes, crc, last = size_bytes + len(piece), zlib.crc32(piece, crc), memoryview(piece)
+            size_bytes, crc, last = size_bytes + len(chunk), zlib.crc32(chunk, crc), memoryview(chunk)
     except (OSError, HTTPException) as error:
         raise StoreUnreachableError(f"the transfer from the peer was interrupted: {error}") from error
     finally:
@@ -83,7 +85,7 @@ def _checked(
     yield last
 
 
-def _any_certificate() -> ssl.SSLContext:
+def _create_unverified_context() -> ssl.SSLContext:
     """Return a TLS context without CA verification. The caller must check the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

@@ -16,35 +16,35 @@ from aiohttp import web
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 from .client import PATH
-from .replicator import Copies
+from .replicator import Replicator
 from .tls import Identity
 
 logger = logging.getLogger(__name__)
 
-PING_SECONDS = 1.0
-ANSWER_SECONDS = 1.5
+PING_INTERVAL_SECONDS = 1.0
+PING_TIMEOUT_SECONDS = 1.5
 
 
 @dataclass
-class _Known:
+class _MonitoredPeer:
     """A peer agent and the state of the heartbeats sent to it."""
 
-    neighbour: Peer
-    pinging: asyncio.Task[None]
-    silent_seconds: float = 0.0
-    soon: asyncio.Event = field(default_factory=asyncio.Event)
+    peer: Peer
+    ping_task: asyncio.Task[None]
+    unresponsive_seconds: float = 0.0
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends the next heartbeat immediately."""
 
 
-class Neighbours:
+class PeerMonitor:
     """Serves heartbeat and shard requests from peer agents, and tracks whether those peers respond."""
 
-    def __init__(self, identity: Identity, address: str, copies: Copies) -> None:
+    def __init__(self, identity: Identity, address: str, replicator: Replicator) -> None:
         """Create the peer server without starting it. `address` is the IP address at which other pods reach this one."""
-        self._copies = copies
+        self._replicator = replicator
         self._identity = identity
         self._address = address
-        self._known: dict[int, _Known] = {}
+        self._monitored: dict[int, _MonitoredPeer] = {}
         """The monitored peers, keyed by slot."""
         self._runner: web.AppRunner | None = None
         self._session: aiohttp.ClientSession | None = None
@@ -53,89 +53,97 @@ class Neighbours:
 
     async def start(self) -> None:
         app = web.Application()
-        app.router.add_get(PATH, self._answer)
-        app.router.add_get(PATH + r"/{rank:\d+}/{checkpoint}", self._copies.give)
+        app.router.add_get(PATH, self._handle_ping)
+        app.router.add_get(PATH + r"/{rank:\d+}/{checkpoint}", self._replicator.serve_shard)
         self._runner = web.AppRunner(app, handle_signals=False, access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
         site = web.TCPSite(self._runner, self._address, 0, ssl_context=self._identity.context)
         await site.start()
         port = self._runner.addresses[0][1]
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_SECONDS))
-        self.listener = Listener(address=f"{self._address}:{port}", certificate=self._identity.certificate)
+        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PING_TIMEOUT_SECONDS))
+        self.listener = Listener(address=f"{self._address}:{port}", certificate=self._identity.fingerprint)
 
     async def stop(self) -> None:
-        self.know(())
+        self.set_peers(())
         if self._session is not None:
             await self._session.close()
         if self._runner is not None:
             await self._runner.cleanup()
 
-    def know(self, told: Iterable[Peer]) -> None:
+    def set_peers(self, peers: Iterable[Peer]) -> None:
         """Replace the set of monitored peers. A known peer that is listed without an address keeps its previous one."""
-        neighbours = {neighbour.slot: neighbour for neighbour in told}
-        for slot, known in list(self._known.items()):
-            now = neighbours.get(slot)
-            same = now is not None and now.incarnation == known.neighbour.incarnation
-            if same and now is not None and now.listener in (None, known.neighbour.listener):
-                del neighbours[slot]
+        new_peers = {peer.slot: peer for peer in peers}
+        for slot, monitored in list(self._monitored.items()):
+            current = new_peers.get(slot)
+            is_same_pod = current is not None and current.incarnation == monitored.peer.incarnation
+            if is_same_pod and current is not None and current.listener in (None, monitored.peer.listener):
+                del new_peers[slot]
             else:
-                known.pinging.cancel()
-                del self._known[slot]
-        for slot, neighbour in neighbours.items():
-            if neighbour.listener is not None and self._session is not None:
-                pinging = asyncio.create_task(self._ping_forever(slot, neighbour.listener))
-                self._known[slot] = _Known(neighbour, pinging)
+                monitored.ping_task.cancel()
+                del self._monitored[slot]
+        for slot, peer in new_peers.items():
+            if peer.listener is not None and self._session is not None:
+                ping_task = asyncio.create_task(self._ping_forever(slot, peer.listener))
+                self._monitored[slot] = _MonitoredPeer(peer, ping_task)
 
-    def ask_soon(self) -> None:
+    def ping_now(self) -> None:
         """Ping all peers now. Ranks take snapshots at the same step, so a new local one means that peers have one too."""
-        for known in self._known.values():
-            known.soon.set()
+        for monitored in self._monitored.values():
+            monitored.wakeup.set()
 
-    def seen(self) -> tuple[PeerHealth, ...]:
+    def get_heartbeats(self) -> tuple[PeerHealth, ...]:
         """Return how long each peer has been unresponsive, in slot order."""
         return tuple(
-            PeerHealth(incarnation=known.neighbour.incarnation, unreachable_seconds=round(known.silent_seconds, 1))
-            for _, known in sorted(self._known.items())
+            PeerHealth(
+                incarnation=monitored.peer.incarnation, unreachable_seconds=round(monitored.unresponsive_seconds, 1)
+            )
+            for _, monitored in sorted(self._monitored.items())
         )
 
-    def listener_of(self, slot: int) -> Listener | None:
-        return self._known[slot].neighbour.listener if slot in self._known else None
+    def get_listener(self, slot: int) -> Listener | None:
+        return self._monitored[slot].peer.listener if slot in self._monitored else None
 
-    async def _answer(self, request: web.Request) -> web.Response:
-        if not self._copies.knows(request):
+    async def _handle_ping(self, request: web.Request) -> web.Response:
+        if not self._replicator.is_authorized(request):
             return web.Response(status=204)
-        return web.Response(body=self._copies.newest())
+        return web.Response(body=self._replicator.encode_offer())
 
     async def _ping_forever(self, slot: int, listener: Listener) -> None:
         while True:
-            began = time.monotonic()
-            answered = await self._ping(slot, listener)
-            known = self._known[slot]
-            if answered:
-                if known.silent_seconds >= ANSWER_SECONDS:
-                    logger.info("the peer in slot %s is responding again after %.0f s", slot, known.silent_seconds)
-                known.silent_seconds = 0.0
+            started_at = time.monotonic()
+            responded = await self._ping(slot, listener)
+            monitored = self._monitored[slot]
+            if responded:
+                if monitored.unresponsive_seconds >= PING_TIMEOUT_SECONDS:
+                    logger.info(
+                        "the peer in slot %s is responding again after %.0f s", slot, monitored.unresponsive_seconds
+                    )
+                monitored.unresponsive_seconds = 0.0
             with suppress(TimeoutError):
-                async with asyncio.timeout(PING_SECONDS):
-                    await known.soon.wait()
-            known.soon.clear()
-            if not answered:
+                async with asyncio.timeout(PING_INTERVAL_SECONDS):
+                    await monitored.wakeup.wait()
+            monitored.wakeup.clear()
+            if not responded:
                 # Cap the increment, so that a stall of this agent is not blamed on the peer.
-                known.silent_seconds += min(time.monotonic() - began, ANSWER_SECONDS + PING_SECONDS)
+                monitored.unresponsive_seconds += min(
+                    time.monotonic() - started_at, PING_TIMEOUT_SECONDS + PING_INTERVAL_SECONDS
+                )
 
     async def _ping(self, slot: int, listener: Listener) -> bool:
         """Send one heartbeat and return whether the peer is alive. Any response with the expected certificate counts."""
         assert self._session is not None
         pin = aiohttp.Fingerprint(bytes.fromhex(listener.certificate))
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
-            async with self._session.get(url(listener), ssl=pin, headers=self._copies.authorization) as response:
+            async with self._session.get(
+                build_url(listener), ssl=pin, headers=self._replicator.authorization
+            ) as response:
                 if response.status == 200:
-                    self._copies.offered(slot, listener, await response.read())
+                    self._replicator.handle_offer(slot, listener, await response.read())
                 return True
         return False
 
 
-def url(listener: Listener) -> str:
+def build_url(listener: Listener) -> str:
     host, _, port = listener.address.rpartition(":")
     if ":" in host:
         host = f"[{host}]"

@@ -22,99 +22,101 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_trainer.agent.checkpoints import pod_tier
-from ciuic_trainer.agent.ranks.launch import Launch
-from ciuic_trainer.agent.util.threads import in_thread
+from ciuic_trainer.agent.ranks.launch import Launcher
+from ciuic_trainer.agent.util.threads import run_in_thread
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier, MemoryTierError, Reservation, SnapshotNotFoundError
 from ciuic_trainer.storage.memory_reader import TransferCanceledError
 from ciuic_trainer.storage.s3 import StoreUnreachableError
 
-from .client import CHECKSUM, DUE, SCHEME, read_shard
+from .client import AUTH_SCHEME, CHECKSUM_HEADER, PERSIST_HEADER, read_shard
 
 logger = logging.getLogger(__name__)
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 
 
-class Copies:
+class Replicator:
     """Serves this pod's snapshots to peers and stores replicas of the previous slot's snapshots."""
 
-    def __init__(self, config: AgentConfig, launch: Launch) -> None:
-        self._wanted = config.memory_peers > 0
+    def __init__(self, config: AgentConfig, launcher: Launcher) -> None:
+        self._enabled = config.memory_peers > 0
         self._nodes = config.nodes
-        self._launch = launch
-        self._said = ""
+        self._launcher = launcher
+        self._last_error = ""
         self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
         self._lock = threading.Lock()
         """Prevents a transfer from starting to overwrite a replica after its attempt has ended."""
-        self._copying: asyncio.Task[None] | None = None
+        self._transfer: asyncio.Task[None] | None = None
         self._attempt: Directive | None = None
         """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
         self._token = ""
         """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
-        self._own: pod_tier.Tiers = {}
-        self._kept: pod_tier.Tiers = {}
+        self._local_tiers: pod_tier.Tiers = {}
+        self._replica_tiers: pod_tier.Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
-    def hear(self, directive: Directive) -> None:
-        if self._wanted and directive.slot != SPARE:
+    def apply_directive(self, directive: Directive) -> None:
+        if self._enabled and directive.slot != SPARE:
             self._token = directive.token
-            self._own = self._launch.tiers(directive.slot)
-            self._kept = self._launch.copies(self._before(directive))
+            self._local_tiers = self._launcher.get_tiers(directive.slot)
+            self._replica_tiers = self._launcher.get_replica_tiers(self._get_source_slot(directive))
 
-    def begin(self, directive: Directive) -> None:
+    def begin_attempt(self, directive: Directive) -> None:
         """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
-        if self._wanted:
-            pod_tier.discard_dead_branches(self._kept, directive)
+        if self._enabled:
+            pod_tier.discard_off_lineage(self._replica_tiers, directive)
             self._attempt = directive
 
-    def end(self) -> None:
+    def end_attempt(self) -> None:
         """Stop replicating. Complete replicas are retained, because the next attempt may restore from them."""
         with self._lock:
             self._attempt = None
 
-    def kept(self) -> tuple[CheckpointId, ...]:
+    def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
-        return pod_tier.held(self._kept)
+        return pod_tier.list_snapshots(self._replica_tiers)
 
-    def keeper(self, directive: Directive) -> int:
+    def get_holder_slot(self, directive: Directive) -> int:
         """Return the slot that holds the replicas of this pod's snapshots."""
         return (directive.slot + 1) % self._nodes
 
-    def _before(self, directive: Directive) -> int:
+    def _get_source_slot(self, directive: Directive) -> int:
         return (directive.slot - 1) % self._nodes
 
     # --- Serving shards to peers ---
 
-    def knows(self, request: web.Request) -> bool:
+    def is_authorized(self, request: web.Request) -> bool:
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        return bool(self._token) and scheme == SCHEME and hmac.compare_digest(token.encode(), self._token.encode())
+        return bool(self._token) and scheme == AUTH_SCHEME and hmac.compare_digest(token.encode(), self._token.encode())
 
     @property
     def authorization(self) -> dict[str, str]:
-        return {"Authorization": f"{SCHEME} {self._token}"} if self._token else {}
+        return {"Authorization": f"{AUTH_SCHEME} {self._token}"} if self._token else {}
 
-    def newest(self) -> bytes:
+    def encode_offer(self) -> bytes:
         """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
-        held = pod_tier.held(self._own) if self._attempt is not None else ()
-        return msgspec.json.encode(held[:1])
+        snapshots = pod_tier.list_snapshots(self._local_tiers) if self._attempt is not None else ()
+        return msgspec.json.encode(snapshots[:1])
 
-    async def give(self, request: web.Request) -> web.StreamResponse:
+    async def serve_shard(self, request: web.Request) -> web.StreamResponse:
         """Stream a snapshot or replica shard to a peer. Responds with 403 to a wrong token and 404 to an unknown shard."""
-        if not self.knows(request):
+        if not self.is_authorized(request):
             return web.Response(status=403)
         checkpoint = CheckpointId.parse(request.match_info["checkpoint"])
-        tier = {**self._kept, **self._own}.get(int(request.match_info["rank"]))
+        tier = {**self._replica_tiers, **self._local_tiers}.get(int(request.match_info["rank"]))
         if tier is None or checkpoint is None:
             return web.Response(status=404)
         try:
-            with tier.open_unlocked(checkpoint, PIECE_BYTES) as (held, pieces):
-                response = web.StreamResponse(headers={CHECKSUM: str(held.crc32), DUE: str(int(held.persist))})
-                response.content_length = held.size_bytes
+            with tier.open_unlocked(checkpoint, CHUNK_BYTES) as (snapshot, chunks):
+                response = web.StreamResponse(
+                    headers={CHECKSUM_HEADER: str(snapshot.crc32), PERSIST_HEADER: str(int(snapshot.persist))}
+                )
+                response.content_length = snapshot.size_bytes
                 response.force_close()  # the body may be shorter than announced
                 await response.prepare(request)
-                for piece in pieces:
-                    await response.write(piece)
+                for chunk in chunks:
+                    await response.write(chunk)
                     await asyncio.sleep(0)  # otherwise a fast connection would starve the event loop
         except SnapshotNotFoundError:
             return web.Response(status=404)
@@ -122,48 +124,52 @@ class Copies:
 
     # --- Storing replicas ---
 
-    def offered(self, slot: int, listener: Listener, answer: bytes) -> None:
+    def handle_offer(self, slot: int, listener: Listener, offer: bytes) -> None:
         """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already running."""
         attempt = self._attempt
-        if attempt is None or slot != self._before(attempt) or (self._copying is not None and not self._copying.done()):
+        if (
+            attempt is None
+            or slot != self._get_source_slot(attempt)
+            or (self._transfer is not None and not self._transfer.done())
+        ):
             return
-        for checkpoint in msgspec.json.decode(answer, type=tuple[CheckpointId, ...]):
-            if checkpoint not in self.kept() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
-                self._copying = asyncio.create_task(self._copy(attempt, listener, checkpoint))
+        for checkpoint in msgspec.json.decode(offer, type=tuple[CheckpointId, ...]):
+            if checkpoint not in self.list_replicas() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
+                self._transfer = asyncio.create_task(self._replicate(attempt, listener, checkpoint))
 
-    async def _copy(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
-        outcome = await in_thread(self._threads, lambda: self._keep(attempt, listener, checkpoint))
+    async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
+        outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
         if outcome is None or isinstance(outcome, TransferCanceledError):
             return
-        known = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
-        said = str(outcome) if known else "".join(traceback.format_exception(outcome))
-        if said != self._said:
-            self._said = said
-            logger.warning("cannot replicate the peer's checkpoint %s: %s", checkpoint, said)
+        is_expected = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
+        message = str(outcome) if is_expected else "".join(traceback.format_exception(outcome))
+        if message != self._last_error:
+            self._last_error = message
+            logger.warning("cannot replicate the peer's checkpoint %s: %s", checkpoint, message)
 
-    def _keep(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
-        def wanted() -> bool:
+    def _store_replica(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
+        def is_needed() -> bool:
             return self._attempt is attempt
 
-        tiers = self._kept
+        tiers = self._replica_tiers
         # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
-        useful = {*pod_tier.held(tiers), checkpoint}
+        useful = {*pod_tier.list_snapshots(tiers), checkpoint}
         for tier in tiers.values():
-            for held in tier.list_snapshots():
-                if held.checkpoint not in useful:
-                    tier.discard(held.checkpoint)
+            for snapshot in tier.list_snapshots():
+                if snapshot.checkpoint not in useful:
+                    tier.discard(snapshot.checkpoint)
         for rank, tier in tiers.items():
-            if any(held.checkpoint == checkpoint for held in tier.list_snapshots()):
+            if any(snapshot.checkpoint == checkpoint for snapshot in tier.list_snapshots()):
                 continue
-            (size_bytes, chunks), due = read_shard(listener, attempt.token, checkpoint, wanted, rank)
+            (size_bytes, chunks), persist = read_shard(listener, attempt.token, checkpoint, is_needed, rank)
             with closing(chunks):
                 tier.prepare(size_bytes, len(tiers))
-                reservation = self._reserve(tier, size_bytes, wanted)
-                tier.write_reserved(reservation, checkpoint, persist=due, chunks=chunks, size_bytes=size_bytes)
+                reservation = self._reserve(tier, size_bytes, is_needed)
+                tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
 
-    def _reserve(self, tier: MemoryTier, size_bytes: int, wanted: Callable[[], bool]) -> Reservation:
+    def _reserve(self, tier: MemoryTier, size_bytes: int, is_needed: Callable[[], bool]) -> Reservation:
         with self._lock:
-            reservation = tier.reserve(persist=True) if wanted() else None
+            reservation = tier.reserve(persist=True) if is_needed() else None
             if reservation is None:
                 raise TransferCanceledError
             reservation.begin(size_bytes)

@@ -20,15 +20,17 @@ from pathlib import Path
 
 import msgspec
 
-from .fork_server import MAX_MESSAGE_BYTES, Fork, Forked
+from .fork_server import MAX_MESSAGE_BYTES, ForkReply, ForkRequest
 from .script_imports import Preload, find_preload
 
 logger = logging.getLogger(__name__)
 
-IMPORT_SECONDS = 300.0
+IMPORT_TIMEOUT_SECONDS = 300.0
 """The fork server is killed if its imports take longer. Ranks then start by exec, where the watchdog detects a hang."""
-ANSWER_SECONDS = 5.0
-ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1")
+RESPONSE_TIMEOUT_SECONDS = 5.0
+SINGLE_THREAD_ENV = dict.fromkeys(
+    ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"
+)
 """Keeps the built-in trainer's imports from starting threads. A custom script's imports see the real values."""
 TRAINER_MODULES = ("ciuic_trainer.train.warm_imports",)
 SERVER_CODE = (
@@ -57,11 +59,15 @@ class Program:
     arguments: tuple[str, ...]
 
 
-def program(command: Sequence[str], path: str) -> Program | None:
+def parse_command(command: Sequence[str], path: str) -> Program | None:
     """Parse a command that runs a module or script with the agent's own interpreter. Returns None for any other command."""
-    found = shutil.which(command[0], path=path)
-    ours = Path(sys.executable)
-    if found is None or Path(found).parent.absolute() != ours.parent.absolute() or not ours.samefile(found):
+    executable = shutil.which(command[0], path=path)
+    interpreter = Path(sys.executable)
+    if (
+        executable is None
+        or Path(executable).parent.absolute() != interpreter.parent.absolute()
+        or not interpreter.samefile(executable)
+    ):
         return None
     rest = list(command[1:])
     while rest and rest[0] == "-u":
@@ -75,7 +81,7 @@ def program(command: Sequence[str], path: str) -> Program | None:
 
 def plan_preload(command: Sequence[str], environ: Mapping[str, str]) -> Preload:
     """Return what a fork server may import for a custom command. Without any names, ranks are started by exec."""
-    target = program(command, environ.get("PATH", os.defpath))
+    target = parse_command(command, environ.get("PATH", os.defpath))
     if target is None or not target.script:
         return Preload((), "the command does not run a script file with the image's Python")
     return find_preload(Path(target.script), environ)
@@ -90,14 +96,14 @@ class ForkServer:
     """A handle to one fork server process, which starts importing immediately and cannot be restarted."""
 
     def __init__(self, modules: Sequence[str], environ: Mapping[str, str], now: float) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            command = [sys.executable, "-c", SERVER_CODE, str(theirs.fileno())]
+        agent_socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with server_socket:
+            command = [sys.executable, "-c", SERVER_CODE, str(server_socket.fileno())]
             process = subprocess.Popen(
                 [*command, *modules],
                 env=environ,
                 stdin=subprocess.DEVNULL,
-                pass_fds=(theirs.fileno(),),
+                pass_fds=(server_socket.fileno(),),
                 start_new_session=True,
             )
         process.returncode = 0  # the agent reaps all children centrally
@@ -106,25 +112,25 @@ class ForkServer:
         self._environ = dict(environ)
         self.was_ready = False
         self.state = State.IMPORTING
-        self._channel: socket.socket | None = ours
-        self._deadline = now + IMPORT_SECONDS
-        self._watching: asyncio.AbstractEventLoop | None = None
+        self._channel: socket.socket | None = agent_socket
+        self._deadline = now + IMPORT_TIMEOUT_SECONDS
+        self._event_loop: asyncio.AbstractEventLoop | None = None
 
-    def watch(self, loop: asyncio.AbstractEventLoop, told: Callable[[], None]) -> None:
+    def watch(self, loop: asyncio.AbstractEventLoop, on_change: Callable[[], None]) -> None:
         """Call `on_change` on the event loop when the fork server becomes ready or exits."""
 
         def read() -> None:
             self._read()
-            told()
+            on_change()
 
-        if self._watching is None and self._channel is not None:
-            self._watching = loop
+        if self._event_loop is None and self._channel is not None:
+            self._event_loop = loop
             loop.add_reader(self._channel, read)
 
     def is_importing(self, now: float) -> bool:
         """Return whether the fork server is still importing modules. It is killed if the import timeout has expired."""
         if self.state is State.IMPORTING and now > self._deadline:
-            self._end(f"its imports took longer than {IMPORT_SECONDS:.0f} s")
+            self._shut_down(f"its imports took longer than {IMPORT_TIMEOUT_SECONDS:.0f} s")
         return self.state is State.IMPORTING
 
     def _read(self) -> None:
@@ -136,29 +142,29 @@ class ForkServer:
         except BlockingIOError:
             return
         except OSError as error:
-            self._end(str(error))
+            self._shut_down(str(error))
             return
         if message:
             self.state, self.was_ready = State.READY, True
         else:
-            self._end("its process exited")
+            self._shut_down("its process exited")
 
     def fork(
-        self, name: str, command: Sequence[str], environ: Mapping[str, str], output: int, listener: int | None
+        self, name: str, command: Sequence[str], environ: Mapping[str, str], output_fd: int, listener_fd: int | None
     ) -> int:
         """Fork a rank as a child of the agent and return its PID. Raises CannotForkError if exec must be used instead.
 
         `output_fd` becomes the rank's stdout and stderr. `listener_fd` is the rendezvous socket for rank 0.
         """
-        target = program(command, environ.get("PATH", os.defpath))
+        target = parse_command(command, environ.get("PATH", os.defpath))
         if target is None:
             raise CannotForkError(f"{command[0]} does not run a module or script with the agent's Python")
         if self.state is not State.READY or self._channel is None:
             raise CannotForkError(f"the fork server is not ready (state: {self.state})")
         if target.script and find_preload(Path(target.script), environ).names != self._modules:
-            self._end("the script's imports have changed")
+            self._shut_down("the script's imports have changed")
             raise CannotForkError("the script's imports have changed")
-        fork = Fork(
+        request = ForkRequest(
             name=name,
             module=target.module,
             script=target.script,
@@ -167,41 +173,41 @@ class ForkServer:
             environ_changes={key: environ.get(key) for key, _ in environ.items() ^ self._environ.items()},
             threads=None if target.script else _parse_thread_count(environ),
         )
-        leave, leave_giver = os.pipe()
+        permit_reader, permit_writer = os.pipe()
         try:
-            self._channel.settimeout(ANSWER_SECONDS)
-            given = [output, leave] if listener is None else [output, leave, listener]
-            socket.send_fds(self._channel, [msgspec.json.encode(fork)], given)
-            answer = self._channel.recv(MAX_MESSAGE_BYTES)
-            if answer:
-                forked = msgspec.json.decode(answer, type=Forked)
-                if forked.refused:
-                    raise CannotForkError(forked.refused)
-                os.write(leave_giver, b".")
-                return forked.pid
-            self._end("its process exited")
+            self._channel.settimeout(RESPONSE_TIMEOUT_SECONDS)
+            descriptors = [output_fd, permit_reader] if listener_fd is None else [output_fd, permit_reader, listener_fd]
+            socket.send_fds(self._channel, [msgspec.json.encode(request)], descriptors)
+            data = self._channel.recv(MAX_MESSAGE_BYTES)
+            if data:
+                reply = msgspec.json.decode(data, type=ForkReply)
+                if reply.error:
+                    raise CannotForkError(reply.error)
+                os.write(permit_writer, b".")
+                return reply.pid
+            self._shut_down("its process exited")
         except OSError as error:  # includes timeouts
-            self._end(f"no response: {error}")
+            self._shut_down(f"no response: {error}")
         finally:
-            os.close(leave)
-            os.close(leave_giver)
+            os.close(permit_reader)
+            os.close(permit_writer)
         raise CannotForkError("the fork server did not respond")
 
-    def reaped(self) -> None:
+    def mark_reaped(self) -> None:
         """Record that the fork server has been reaped. Its PID may be reused and must not be signaled again."""
         if self.state is not State.ENDED:
-            self._end("its process exited")
+            self._shut_down("its process exited")
         self.pid = None
 
-    def _end(self, why: str) -> None:
+    def _shut_down(self, reason: str) -> None:
         """Kill the fork server and close its socket, so that a delayed fork cannot create a duplicate rank."""
-        logger.warning("stopped using the fork server (%s); ranks are started by exec", why)
+        logger.warning("stopped using the fork server (%s); ranks are started by exec", reason)
         self.state = State.ENDED
         if self.pid is not None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
         if self._channel is not None:
-            if self._watching is not None:
-                self._watching.remove_reader(self._channel)
+            if self._event_loop is not None:
+                self._event_loop.remove_reader(self._channel)
             self._channel.close()
             self._channel = None

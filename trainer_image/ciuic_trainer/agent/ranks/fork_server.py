@@ -29,10 +29,10 @@ from ciuic_trainer.system import ptrace
 from .script_imports import ImportInputs
 
 MAX_MESSAGE_BYTES = 1 << 20
-OWN_FRAMES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
+SERVER_FRAME_FILES = (__file__, runpy.__file__, "<frozen runpy>", "<frozen importlib._bootstrap>")
 
 
-class Fork(msgspec.Struct, frozen=True, kw_only=True):
+class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     """The process name shown by `ps` and `top`, at most 15 bytes."""
     module: str = ""
@@ -47,17 +47,17 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
     """The number of intra-op threads to set in torch; None keeps the number that torch chose."""
 
 
-class Forked(msgspec.Struct, frozen=True, kw_only=True):
+class ForkReply(msgspec.Struct, frozen=True, kw_only=True):
     """The fork server's reply to a request. An empty reply is also sent once to signal that the imports have finished."""
 
     pid: int = 0
-    refused: str = ""
+    error: str = ""
     """The reason why the rank was not forked, or an empty string on success."""
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
     channel = socket.socket(fileno=int(arguments[0]))
-    _name("fork-server")
+    _set_process_name("fork-server")
     gc.disable()  # imports create little garbage, but collection would take a fifth of their time
     inputs = ImportInputs()
     with inputs.record():
@@ -65,25 +65,25 @@ def main(arguments: Sequence[str]) -> NoReturn:
     _stop_thread_pools()
     gc.freeze()  # the collector never touches frozen objects, so their pages stay shared with the ranks
     gc.enable()
-    channel.send(msgspec.json.encode(Forked()))
+    channel.send(msgspec.json.encode(ForkReply()))
     while True:
         message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, 3)
         if not message:
             os._exit(0)  # the agent has exited; skip the slow and noisy interpreter shutdown
-        fork = msgspec.json.decode(message, type=Fork)
-        refusal = import_error or _obstacle()
-        if fork.script and not refusal:
-            refusal = inputs.find_conflict(_find_import_directory(fork), fork.environ_changes)
-        answer = Forked(refused=refusal)
-        if not answer.refused:
-            pid = _forked_twice(fork.name)
+        request = msgspec.json.decode(message, type=ForkRequest)
+        error = import_error or _check_fork_safety()
+        if request.script and not error:
+            error = inputs.find_conflict(_find_import_directory(request), request.environ_changes)
+        reply = ForkReply(error=error)
+        if not reply.error:
+            pid = _double_fork(request.name)
             if pid == 0:
                 channel.close()
-                _become(fork, *descriptors)
-            answer = Forked(pid=pid)
+                _run_rank(request, *descriptors)
+            reply = ForkReply(pid=pid)
         for descriptor in descriptors:
             os.close(descriptor)
-        channel.send(msgspec.json.encode(answer))
+        channel.send(msgspec.json.encode(reply))
 
 
 def _preload(names: Sequence[str]) -> str:
@@ -109,12 +109,12 @@ def _stop_thread_pools() -> None:
     os.waitpid(child, 0)
 
 
-def _find_import_directory(fork: Fork) -> str:
+def _find_import_directory(request: ForkRequest) -> str:
     """Return the directory that Python would put first on `sys.path`."""
-    return str(Path(fork.script).resolve().parent if fork.script else Path.cwd())
+    return str(Path(request.script).resolve().parent if request.script else Path.cwd())
 
 
-def _obstacle() -> str:
+def _check_fork_safety() -> str:
     """Return why forking this process is unsafe, or an empty string if it is safe."""
     tasks = len(os.listdir("/proc/self/task"))  # noqa: PTH208 - only the names are needed
     if tasks != 1:
@@ -125,7 +125,7 @@ def _obstacle() -> str:
     return ""
 
 
-def _forked_twice(name: str) -> int:
+def _double_fork(name: str) -> int:
     """Fork twice, so that the new process is reparented to the agent. Returns its PID, or 0 in the new process.
 
     Its name and process group are set before the PID is returned, so it can be signaled immediately.
@@ -141,31 +141,31 @@ def _forked_twice(name: str) -> int:
     os.close(reader)
     if os.fork():
         os._exit(0)
-    _name(name)
+    _set_process_name(name)
     os.setsid()
     os.write(writer, str(os.getpid()).encode())
     os.close(writer)
     return 0
 
 
-def _become(fork: Fork, output: int, leave: int, listener: int | None = None) -> NoReturn:
+def _run_rank(request: ForkRequest, output_fd: int, permit_fd: int, listener_fd: int | None = None) -> NoReturn:
     """Wait for the agent's permission, set up the forked process as exec would have, and run the rank's program."""
-    if not os.read(leave, 1):
+    if not os.read(permit_fd, 1):
         os._exit(0)
-    os.close(leave)
-    with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - only the descriptor is needed
-        os.dup2(nothing.fileno(), 0)
-    os.dup2(output, 1)
-    os.dup2(output, 2)
-    os.close(output)
+    os.close(permit_fd)
+    with open(os.devnull, "rb") as devnull:  # noqa: PTH123 - only the descriptor is needed
+        os.dup2(devnull.fileno(), 0)
+    os.dup2(output_fd, 1)
+    os.dup2(output_fd, 2)
+    os.close(output_fd)
     # Variables that the preloaded modules have set must survive.
-    for name, value in fork.environ_changes.items():
+    for name, value in request.environ_changes.items():
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
-    if listener is not None:
-        os.environ[rank_env.RENDEZVOUS_FD] = str(listener)
+    if listener_fd is not None:
+        os.environ[rank_env.RENDEZVOUS_FD] = str(listener_fd)
     _reseed_generators()
     # Frozen objects must be freed at exit, or native bindings print dozens of leak warnings.
     atexit.register(gc.unfreeze)
@@ -173,27 +173,27 @@ def _become(fork: Fork, output: int, leave: int, listener: int | None = None) ->
     flight_recorder.start_dump_server(os.environ)
     fault_injection.install_handler(os.environ)
     torch = sys.modules.get("torch")
-    if torch is not None and fork.threads is not None:
-        torch.set_num_threads(fork.threads)
-    sys.argv = [fork.script or fork.module, *fork.arguments]
-    sys.orig_argv = list(fork.command)
+    if torch is not None and request.threads is not None:
+        torch.set_num_threads(request.threads)
+    sys.argv = [request.script or request.module, *request.arguments]
+    sys.orig_argv = list(request.command)
     if not sys.flags.safe_path:
-        sys.path.insert(0, _find_import_directory(fork))
+        sys.path.insert(0, _find_import_directory(request))
     try:
-        if fork.module:
-            runpy.run_module(fork.module, run_name="__main__", alter_sys=True)
+        if request.module:
+            runpy.run_module(request.module, run_name="__main__", alter_sys=True)
         else:
-            _run(fork.script)
+            _run_script(request.script)
     except SystemExit:
         raise
     except BaseException as error:  # noqa: BLE001 - print it as the interpreter would
-        trace = _below_ours(error.__traceback__)
+        trace = _strip_server_frames(error.__traceback__)
         sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
     sys.exit(0)
 
 
-def _run(script: str) -> None:
+def _run_script(script: str) -> None:
     """Run a script as `__main__` and keep the module, because threads and exit handlers may still pickle its classes."""
     script = os.path.abspath(script)  # noqa: PTH100 - the script may change the working directory
     main = types.ModuleType("__main__")
@@ -205,7 +205,7 @@ def _run(script: str) -> None:
     exec(code, main.__dict__)
 
 
-def _name(name: str) -> None:
+def _set_process_name(name: str) -> None:
     with open("/proc/self/comm", "w") as comm:  # noqa: PTH123
         comm.write(name[:15])
 
@@ -219,7 +219,7 @@ def _reseed_generators() -> None:
         torch.default_generator.seed()
 
 
-def _below_ours(trace: TracebackType | None) -> TracebackType | None:
-    while trace is not None and trace.tb_frame.f_code.co_filename in OWN_FRAMES:
+def _strip_server_frames(trace: TracebackType | None) -> TracebackType | None:
+    while trace is not None and trace.tb_frame.f_code.co_filename in SERVER_FRAME_FILES:
         trace = trace.tb_next
     return trace

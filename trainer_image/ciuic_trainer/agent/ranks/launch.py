@@ -22,43 +22,43 @@ from ciuic_trainer.ipc import fault_injection, flight_recorder, progress
 from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 
-from .fork_client import ONE_THREAD, TRAINER_MODULES, ForkServer, plan_preload
+from .fork_client import SINGLE_THREAD_ENV, TRAINER_MODULES, ForkServer, plan_preload
 from .script_imports import Preload
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 CREDENTIALS = frozenset({STORE_KEYS_ENV, *STORE_KEYS})
 """The S3 credential variables, which are hidden from the ranks if the job has a checkpoint store."""
-PORTS = range(20000, 30000)
+RENDEZVOUS_PORTS = range(20000, 30000)
 """Rendezvous ports are chosen below the NodePort range (from 30000) and Linux's ephemeral range (from 32768)."""
-TRIED_PORTS = 100
-MOST_RANKS = 65535
+MAX_PORT_TRIES = 100
+LISTEN_BACKLOG = 65535
 """The listen backlog for ranks that connect before rank 0 is ready. The kernel may lower it."""
 
 
 @dataclass(frozen=True)
-class RankStart:
+class RankSpec:
     number: int
     command: tuple[str, ...]
     environ: Mapping[str, str]
     progress_file: Path
 
 
-class Launch:
+class Launcher:
     """Prepares the directories, environment, rendezvous socket and fork server for this pod's ranks."""
 
-    def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory: Path, scratch: Path) -> None:
+    def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory_dir: Path, scratch_dir: Path) -> None:
         self._config = config
         self._environ = environ
-        self._memory = memory
-        self._scratch = scratch
-        self.socket_path = scratch / "messages.sock"
-        self.log_folder = scratch / "logs"
-        self.evidence_folder = scratch / "evidence"
-        self.log_files: list[str] = (config.training or {}).get("trackers", [])
+        self._memory_dir = memory_dir
+        self._scratch_dir = scratch_dir
+        self.socket_path = scratch_dir / "messages.sock"
+        self.log_dir = scratch_dir / "logs"
+        self.diagnostics_dir = scratch_dir / "evidence"
+        self.trackers: list[str] = (config.training or {}).get("trackers", [])
         self._listener: socket.socket | None = None
         self._logged_preload: Preload | None = None
-        scratch.mkdir(parents=True, exist_ok=True)
+        scratch_dir.mkdir(parents=True, exist_ok=True)
 
     @property
     def address(self) -> str:
@@ -69,38 +69,38 @@ class Launch:
     def world_size(self) -> int:
         return self._config.nodes * self._config.ranks_per_node
 
-    def tiers(self, slot: int) -> dict[int, MemoryTier]:
+    def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
         return {
-            number: MemoryTier(self._memory / f"rank-{number:05d}", number, self.world_size)
-            for number in self._numbers(slot)
+            number: MemoryTier(self._memory_dir / f"rank-{number:05d}", number, self.world_size)
+            for number in self._list_ranks(slot)
         }
 
-    def copies(self, slot: int) -> dict[int, MemoryTier]:
+    def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
-        folder = self._memory / "replicas"
+        directory = self._memory_dir / "replicas"
         return {
-            number: MemoryTier(folder / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
-            for number in self._numbers(slot)
+            number: MemoryTier(directory / f"rank-{number:05d}", number, self.world_size, max_buffers=2)
+            for number in self._list_ranks(slot)
         }
 
-    def _numbers(self, slot: int) -> range:
+    def _list_ranks(self, slot: int) -> range:
         first = slot * self._config.ranks_per_node
         return range(first, first + self._config.ranks_per_node)
 
-    def rendezvous(self) -> str:
+    def open_rendezvous(self) -> str:
         """Choose a free rendezvous port and return `host:port`. It is used if this pod is slot 0.
 
         For the built-in trainer the socket stays open, because PyTorch waits up to a second before retrying a refused
         connection. A custom script binds the port itself. Raises OSError if no free port is found.
         """
-        self.leave_listener()
+        self.close_listener()
         family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
-        for port in random.sample(PORTS, TRIED_PORTS):
+        for port in random.sample(RENDEZVOUS_PORTS, MAX_PORT_TRIES):
             listener = socket.socket(family)
             try:
                 listener.bind(("", port))
-                listener.listen(MOST_RANKS)
+                listener.listen(LISTEN_BACKLOG)
             except OSError:
                 listener.close()
                 continue
@@ -109,51 +109,55 @@ class Launch:
             else:
                 listener.close()
             return f"{self.address}:{port}"
-        raise OSError(f"no free rendezvous port: tried {TRIED_PORTS} ports between {PORTS[0]} and {PORTS[-1]}")
+        raise OSError(
+            f"no free rendezvous port: tried {MAX_PORT_TRIES} ports between {RENDEZVOUS_PORTS[0]} and {RENDEZVOUS_PORTS[-1]}"
+        )
 
-    def listener_at(self, rendezvous: str) -> int | None:
+    def get_listener_fd(self, rendezvous: str) -> int | None:
         """Return the rendezvous socket's descriptor, or None if it is closed or, after an agent restart, on another port."""
         if self._listener is None or not rendezvous.endswith(f":{self._listener.getsockname()[1]}"):
             return None
         return self._listener.fileno()
 
-    def leave_listener(self) -> None:
+    def close_listener(self) -> None:
         """Close the agent's copy of the rendezvous socket. Rank 0 keeps any copy that it has inherited."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
 
-    def ranks(self, directive: Directive) -> list[RankStart]:
+    def prepare_ranks(self, directive: Directive) -> list[RankSpec]:
         """Write the files that the ranks read, and return the command and environment of each local rank."""
-        folder = self.folder(directive.attempt)
-        folder.mkdir(parents=True, exist_ok=True)
+        directory = self.get_attempt_dir(directive.attempt)
+        directory.mkdir(parents=True, exist_ok=True)
         training = None
         if self._config.training is not None:
-            training = folder / "training.json"
+            training = directory / "training.json"
             training.write_text(json.dumps(self._config.training))
         skips = next((link.skips for link in directive.lineage if link.attempt == directive.attempt), ())
         address, _, port = directive.rendezvous.rpartition(":")
-        self.data_folder(directive.attempt).mkdir(exist_ok=True)
-        base = self.environ()
-        starts = []
-        for local in range(self._config.ranks_per_node):
-            number = directive.slot * self._config.ranks_per_node + local
-            record = folder / f"progress-{number:05d}"
-            progress.create(record)
+        self.get_data_dir(directive.attempt).mkdir(exist_ok=True)
+        base = self.build_environ()
+        specs = []
+        for local_rank in range(self._config.ranks_per_node):
+            number = directive.slot * self._config.ranks_per_node + local_rank
+            progress_file = directory / f"progress-{number:05d}"
+            progress.create(progress_file)
             if training is not None:
-                progress.ProgressWriter(record, directive.attempt)  # makes a hang during imports count as a stall
+                progress.ProgressWriter(
+                    progress_file, directive.attempt
+                )  # makes a hang during imports count as a stall
             rank = RankEnv(
                 rank=number,
                 world_size=self.world_size,
-                local_rank=local,
+                local_rank=local_rank,
                 local_world_size=self._config.ranks_per_node,
                 node_rank=directive.slot,
                 master_addr=address,
                 master_port=int(port),
                 attempt=directive.attempt,
-                progress_file=record,
+                progress_file=progress_file,
                 messages_socket=self.socket_path,
-                memory_tier_dir=self._memory / f"rank-{number:05d}",
+                memory_tier_dir=self._memory_dir / f"rank-{number:05d}",
                 memory_tier_bytes=self._config.memory_tier_bytes,
                 training_file=training,
                 restore=directive.restore.checkpoint if directive.restore else None,
@@ -164,31 +168,33 @@ class Launch:
                 compatibility_key=self._config.compatibility_key,
                 job=f"{self._config.namespace}/{self._config.job}",
                 grace_seconds=self._config.grace_seconds,
-                data_dir=self.data_folder(directive.attempt),
-                log_dir=self.log_folder / f"attempt-{directive.attempt}",
+                data_dir=self.get_data_dir(directive.attempt),
+                log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
             environ = (
-                base | rank.to_environ() | {flight_recorder.ENV: str(self.collectives_file(directive.attempt, number))}
+                base
+                | rank.to_environ()
+                | {flight_recorder.ENV: str(self.get_collectives_file(directive.attempt, number))}
             )
             if self._config.chaos:
-                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(folder, number))
-            starts.append(RankStart(number, self._command(), environ, record))
-        return starts
+                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
+            specs.append(RankSpec(number, self._get_command(), environ, progress_file))
+        return specs
 
-    def collectives_file(self, attempt: int, rank: int) -> Path:
+    def get_collectives_file(self, attempt: int, rank: int) -> Path:
         """Return the path to which a rank dumps its recent collective operations on request."""
-        return self.folder(attempt) / f"collectives-{rank:05d}"
+        return self.get_attempt_dir(attempt) / f"collectives-{rank:05d}"
 
-    def data_folder(self, attempt: int) -> Path:
-        return self.folder(attempt) / "data"
+    def get_data_dir(self, attempt: int) -> Path:
+        return self.get_attempt_dir(attempt) / "data"
 
-    def folder(self, attempt: int) -> Path:
-        return self._scratch / f"attempt-{attempt}"
+    def get_attempt_dir(self, attempt: int) -> Path:
+        return self._scratch_dir / f"attempt-{attempt}"
 
-    def _command(self) -> tuple[str, ...]:
+    def _get_command(self) -> tuple[str, ...]:
         return self._config.command or (sys.executable, "-u", "-m", "ciuic_trainer.train")
 
-    def fork_server(self) -> ForkServer | None:
+    def start_fork_server(self) -> ForkServer | None:
         """Start a fork server, or return None if ranks must be started by exec."""
         if not self._config.prefork:
             return None
@@ -197,20 +203,20 @@ class Launch:
         modules = list(TRAINER_MODULES)
         if (self._config.training or {}).get("precision") == "fp8":
             modules.append("torchao.float8")  # `warm_imports` omits it
-        return ForkServer(modules, self.environ() | ONE_THREAD, time.monotonic())
+        return ForkServer(modules, self.build_environ() | SINGLE_THREAD_ENV, time.monotonic())
 
     def _start_script_fork_server(self) -> ForkServer | None:
-        environ = self.environ()
+        environ = self.build_environ()
         preload = plan_preload(self._config.command, environ)
         if preload.names:
-            log.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
+            logger.info("preloading only %s: %s", ", ".join(preload.names), preload.stop_reason)
             return ForkServer(preload.names, environ, time.monotonic())
         if preload != self._logged_preload:
-            log.info("ranks are started by exec because nothing can be preloaded: %s", preload.stop_reason)
+            logger.info("ranks are started by exec because nothing can be preloaded: %s", preload.stop_reason)
             self._logged_preload = preload
         return None
 
-    def _own_interface(self) -> str | None:
+    def _find_pod_interface(self) -> str | None:
         """Return the network interface with the pod's IP address.
 
         Gloo would otherwise resolve the host name, which often gives 127.0.1.1 with host networking.
@@ -221,7 +227,7 @@ class Launch:
                 return name
         return None
 
-    def environ(self) -> dict[str, str]:
+    def build_environ(self) -> dict[str, str]:
         """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults added."""
         base = {
             name: value
@@ -234,8 +240,8 @@ class Launch:
         if self._config.interface is not None:
             for name, prefix in vendor.interface_env:
                 base.setdefault(name, f"{prefix}{self._config.interface}")
-        elif (own := self._own_interface()) is not None:
-            base.setdefault("GLOO_SOCKET_IFNAME", own)
+        elif (interface := self._find_pod_interface()) is not None:
+            base.setdefault("GLOO_SOCKET_IFNAME", interface)
         base.setdefault("OMP_NUM_THREADS", str(max(1, count_usable_cpus() // self._config.ranks_per_node)))
         base.setdefault("DS_ACCELERATOR", vendor.device)
         base.setdefault("PYTHONUNBUFFERED", "1")

@@ -19,7 +19,7 @@ QUOTED_CHARACTERS = 240
 
 
 @dataclass(frozen=True)
-class _Seen:
+class _MatchState:
     """The match history of one log rule. Times are in monotonic seconds."""
 
     since: float
@@ -32,65 +32,66 @@ class _Seen:
 
 
 @dataclass(frozen=True)
-class _Search:
-    asked: LogPattern
+class _CompiledRule:
+    rule: LogPattern
     matches: Matcher
     matches_stop: Matcher | None
 
 
-class LogWatch:
+class LogWatcher:
     """Tracks when each log rule has matched. Lines may be submitted from any thread."""
 
-    def __init__(self, clock: Callable[[], float], told: Callable[[], None]) -> None:
+    def __init__(self, clock: Callable[[], float], on_change: Callable[[], None]) -> None:
         """Create the watcher. `on_change` is called from any thread when a rule's pattern or stop pattern first matches."""
         self._clock = clock
-        self._told = told
+        self._on_change = on_change
         self._lock = threading.Lock()
-        self._asked: tuple[LogPattern, ...] = ()
-        self._searches: tuple[_Search, ...] = ()
-        self._seen: dict[str, _Seen] = {}
+        self._rules: tuple[LogPattern, ...] = ()
+        self._compiled_rules: tuple[_CompiledRule, ...] = ()
+        self._states: dict[str, _MatchState] = {}
 
-    def look_for(self, asked: tuple[LogPattern, ...]) -> None:
+    def set_rules(self, rules: tuple[LogPattern, ...]) -> None:
         """Replace the log patterns. Only unchanged patterns keep their match history."""
-        if asked == self._asked:
+        if rules == self._rules:
             return
-        searches = tuple(search for one in asked if (search := self._compiled(one)) is not None)
+        compiled_rules = tuple(compiled for entry in rules if (compiled := self._compile_rule(entry)) is not None)
         now = self._clock()
         with self._lock:
-            before, kept = {search.asked for search in self._searches}, self._seen
-            self._asked, self._searches = asked, searches
-            self._seen = {
-                one.asked.name: kept[one.asked.name] if one.asked in before else _Seen(since=now) for one in searches
+            before, previous_states = {compiled.rule for compiled in self._compiled_rules}, self._states
+            self._rules, self._compiled_rules = rules, compiled_rules
+            self._states = {
+                entry.rule.name: previous_states[entry.rule.name] if entry.rule in before else _MatchState(since=now)
+                for entry in compiled_rules
             }
 
-    def begin(self) -> None:
+    def begin_attempt(self) -> None:
         """Clear the match history of all log rules for a new attempt."""
         now = self._clock()
         with self._lock:
-            self._seen = {name: _Seen(since=now) for name in self._seen}
+            self._states = {name: _MatchState(since=now) for name in self._states}
 
-    def hear(self, rank: int, line: str, whole: bool) -> None:
+    def match_line(self, rank: int, line: str, is_complete: bool) -> None:
         """Match one line of a rank's output against all log rules.
 
         An incomplete line can satisfy a rule that expects output. Error and stop patterns need a complete line, because
         the rest of it could change the result.
         """
         full_line, line = line, line[:LINE_CHARACTERS]
-        for search in self._searches:
-            if not whole and not search.asked.report_absence:
+        for compiled in self._compiled_rules:
+            if not is_complete and not compiled.rule.report_absence:
                 continue
-            name = search.asked.name
-            found = search.matches(line)
-            stopped = whole and search.matches_stop is not None and search.matches_stop(line)
-            if not found and not stopped:
+            name = compiled.rule.name
+            matched = compiled.matches(line)
+            stopped = is_complete and compiled.matches_stop is not None and compiled.matches_stop(line)
+            if not matched and not stopped:
                 continue
             now = self._clock()
             with self._lock:
-                before = self._seen.get(name)
+                before = self._states.get(name)
                 if before is None:
                     continue
                 after = before
-                if found and before.last is None:
+                if matched and before.last is None:
                     after = replace(
                         after,
                         first=now,
@@ -98,43 +99,47 @@ class LogWatch:
                         line=redact(full_line)[:QUOTED_CHARACTERS],
                         kind=classify_error(full_line),
                     )
-                after = replace(after, last=now if found else before.last, stopped=before.stopped or stopped)
-                self._seen[name] = after
+                after = replace(after, last=now if matched else before.last, stopped=before.stopped or stopped)
+                self._states[name] = after
             if (before.last is None) is not (after.last is None) or before.stopped is not after.stopped:
-                self._told()
+                self._on_change()
 
-    def seen(self) -> tuple[LogObservation, ...]:
+    def get_states(self) -> tuple[LogObservation, ...]:
         """Return the state of each log rule that has matched or that expects output."""
         now = self._clock()
         with self._lock:
-            waits = {one.name for one in self._asked if one.report_absence}
-            patterns = {one.name: one.pattern for one in self._asked}
-            found = [(name, one) for name, one in self._seen.items() if one.last is not None or name in waits]
+            expecting_output = {entry.name for entry in self._rules if entry.report_absence}
+            patterns = {entry.name: entry.pattern for entry in self._rules}
+            reported = [
+                (name, entry)
+                for name, entry in self._states.items()
+                if entry.last is not None or name in expecting_output
+            ]
         return tuple(
             LogObservation(
                 name=name,
                 pattern=patterns[name],
-                watched_seconds=round(now - one.since, 1),
-                seen_seconds_ago=None if one.last is None else round(now - one.last, 1),
-                rank=one.rank,
-                line=one.line,
-                kind=one.kind,
-                first_seconds_ago=0.0 if one.last is None else round(now - one.first, 1),
-                stopped=one.stopped,
+                watched_seconds=round(now - entry.since, 1),
+                seen_seconds_ago=None if entry.last is None else round(now - entry.last, 1),
+                rank=entry.rank,
+                line=entry.line,
+                kind=entry.kind,
+                first_seconds_ago=0.0 if entry.last is None else round(now - entry.first, 1),
+                stopped=entry.stopped,
             )
-            for name, one in found
+            for name, entry in reported
         )
 
-    def matched(self) -> Sequence[tuple[str, bool]]:
+    def list_matched(self) -> Sequence[tuple[str, bool]]:
         """Return (name, stopped) for each log rule whose pattern or stop pattern has matched."""
         with self._lock:
             return sorted(
-                (name, one.stopped) for name, one in self._seen.items() if one.last is not None or one.stopped
+                (name, entry.stopped) for name, entry in self._states.items() if entry.last is not None or entry.stopped
             )
 
-    def _compiled(self, asked: LogPattern) -> _Search | None:
+    def _compile_rule(self, rule: LogPattern) -> _CompiledRule | None:
         try:
-            return _Search(asked, compile_pattern(asked.pattern), compile_pattern(asked.stop) if asked.stop else None)
+            return _CompiledRule(rule, compile_pattern(rule.pattern), compile_pattern(rule.stop) if rule.stop else None)
         except ValueError as error:
-            logger.warning("ignoring invalid log rule %s: %s", asked.name, error)
+            logger.warning("ignoring invalid log rule %s: %s", rule.name, error)
             return None

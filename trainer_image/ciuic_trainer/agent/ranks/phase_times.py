@@ -5,19 +5,19 @@ from collections.abc import Iterable, Mapping
 from ciuic_api.wire.messages import PhaseTime
 from ciuic_trainer.ipc.progress import Phase
 
-Stays = Mapping[Phase, tuple[int, tuple[float, ...]]]
+PhaseDurations = Mapping[Phase, tuple[int, tuple[float, ...]]]
 """For each phase of one rank, the number of completions and the most recent durations in seconds."""
 
 
-def phase_times(ranks: Iterable[Stays]) -> tuple[PhaseTime, ...]:
+def summarize_phase_times(ranks: Iterable[PhaseDurations]) -> tuple[PhaseTime, ...]:
     """Return the highest p99 duration and sample count of any rank, for each phase.
 
     Counts are not summed, because ranks run in lockstep and their samples are not independent.
     """
     counts: dict[Phase, int] = {}
     slowest_seconds: dict[Phase, float] = {}
-    for stays in ranks:
-        for phase, (count, seconds) in stays.items():
+    for durations in ranks:
+        for phase, (count, seconds) in durations.items():
             counts[phase] = max(counts.get(phase, 0), count)
             slowest_seconds[phase] = max(slowest_seconds.get(phase, 0.0), percentile(seconds, 0.99))
     return tuple(
@@ -26,7 +26,7 @@ def phase_times(ranks: Iterable[Stays]) -> tuple[PhaseTime, ...]:
     )
 
 
-def percentile(values: Iterable[float], share: float) -> float:
+def percentile(values: Iterable[float], fraction: float) -> float:
     """Return the nearest-rank percentile: the smallest value that at least `fraction` of the values do not exceed."""
     ordered = sorted(values)
-    return ordered[max(0, -(-len(ordered) * round(share * 100) // 100) - 1)]
+    return ordered[max(0, -(-len(ordered) * round(fraction * 100) // 100) - 1)]

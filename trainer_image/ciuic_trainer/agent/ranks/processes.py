@@ -22,21 +22,21 @@ from ciuic_trainer.ipc import rank_env
 from ciuic_trainer.system.redaction import redact
 
 from .fork_client import CannotForkError, ForkServer
-from .output import RankOutput, shown
+from .output import RankOutput, render_line
 
 logger = logging.getLogger(__name__)
 
 PR_SET_CHILD_SUBREAPER = 36
 PR_SET_THP_DISABLE = 41
-LINES_KEPT = 200
-OUTPUT_SECONDS = 0.3
+MAX_RECENT_LINES = 200
+EOF_TIMEOUT_SECONDS = 0.3
 """The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
 NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
 """The shell's conventional exit codes for a command that is not found or cannot be executed."""
-SCANS = 5
+MAX_SCANS = 5
 STATE, PARENT, THREADS = 0, 1, 17
 """Indexes into the fields that follow the process name in /proc/PID/stat."""
-Heard = Callable[[int, str, bool], None]
+LineCallback = Callable[[int, str, bool], None]
 """A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
 SHELLS = frozenset({"sh", "bash", "dash", "busybox", "zsh"})
 
@@ -59,27 +59,27 @@ def disable_transparent_huge_pages() -> None:
 
 
 @dataclass
-class Rank:
+class RankProcess:
     """The process of one rank, with its recent output and exit status."""
 
     rank: int
     pid: int | None
     """The process ID, or None if the rank could not be started."""
-    lines: deque[str] = field(default_factory=lambda: deque(maxlen=LINES_KEPT))
+    lines: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_RECENT_LINES))
     started_at: float = field(default_factory=time.monotonic)
     reaped_code: int | None = None
     """The exit code, set as soon as the process is reaped. Some of its output may still be unread."""
-    ended_at: float | None = None
+    exited_at: float | None = None
     """The monotonic time at which the process was reaped."""
     exit_code: int | None = None
     """The exit code to report. It is set only after the rank's output has been read."""
     terminated: bool = False
     output: RankOutput | None = None
-    last_byte: int = 0
+    output_bytes_at_exit: int = 0
     """The number of bytes that the rank had written when it exited. Later output comes from orphaned children."""
 
     @property
-    def printed_at(self) -> float:
+    def last_output_at(self) -> float:
         """The monotonic time of the rank's last output, or of its start if it has printed nothing."""
         return self.output.read_at if self.output is not None else self.started_at
 
@@ -94,51 +94,51 @@ def start_rank(
     command: Sequence[str],
     environ: Mapping[str, str],
     fork_server: ForkServer | None,
-    listener: int | None,
-    heard: Heard,
-    output_ended: Callable[[], None],
-) -> Rank:
+    listener_fd: int | None,
+    on_line: LineCallback,
+    on_eof: Callable[[], None],
+) -> RankProcess:
     """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
 
     `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that has
     already exited with code 126 or 127.
     """
     reader, writer = os.pipe()
-    started = Rank(rank=rank, pid=None)
+    process = RankProcess(rank=rank, pid=None)
     try:
-        started.pid = _forked_or_executed(rank, command, environ, fork_server, writer, listener)
+        process.pid = _fork_or_exec(rank, command, environ, fork_server, writer, listener_fd)
     except (OSError, ValueError) as error:
         os.close(reader)
-        started.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
+        process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
         line = f"{command[0]} cannot be started: {error}"
-        started.lines.append(redact(line))
+        process.lines.append(redact(line))
         write_line(f"[rank {rank}] {line}".encode(errors="replace"))
-        return started
+        return process
     finally:
         os.close(writer)
-    started.output = RankOutput(reader)
-    arguments = (started.output, started, heard, output_ended)
-    threading.Thread(target=_relay, args=arguments, name=f"rank {rank}", daemon=True).start()
-    return started
+    process.output = RankOutput(reader)
+    arguments = (process.output, process, on_line, on_eof)
+    threading.Thread(target=_forward_output, args=arguments, name=f"rank {rank}", daemon=True).start()
+    return process
 
 
-def _forked_or_executed(
+def _fork_or_exec(
     rank: int,
     command: Sequence[str],
     environ: Mapping[str, str],
     fork_server: ForkServer | None,
     output: int,
-    listener: int | None,
+    listener_fd: int | None,
 ) -> int:
     if fork_server is not None:
         try:
-            return fork_server.fork(f"rank-{rank:05d}", command, environ, output, listener)
+            return fork_server.fork(f"rank-{rank:05d}", command, environ, output, listener_fd)
         except CannotForkError as error:
             logger.info("rank %s is started by exec: %s", rank, error)
     process = subprocess.Popen(
         list(command),
-        env={**environ} if listener is None else {**environ, rank_env.RENDEZVOUS_FD: str(listener)},
-        pass_fds=() if listener is None else (listener,),
+        env={**environ} if listener_fd is None else {**environ, rank_env.RENDEZVOUS_FD: str(listener_fd)},
+        pass_fds=() if listener_fd is None else (listener_fd,),
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,
@@ -149,22 +149,22 @@ def _forked_or_executed(
     return process.pid
 
 
-def _relay(output: RankOutput, rank: Rank, heard: Heard, output_ended: Callable[[], None]) -> None:
+def _forward_output(output: RankOutput, rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
     prefix = f"[rank {rank.rank}] ".encode()
-    for line in output.lines(lambda text: heard(rank.rank, shown(text), b"\r" in text)):
-        text = shown(line)
+    for line in output.read_lines(lambda text: on_line(rank.rank, render_line(text), b"\r" in text)):
+        text = render_line(line)
         if not JSON_RECORD_PREFIX.match(text):
             rank.lines.append(redact(text))
         write_line(prefix + line)
-        heard(rank.rank, text, True)
-    output_ended()
+        on_line(rank.rank, text, True)
+    on_eof()
 
 
 @dataclass
-class Ranks:
+class RankProcesses:
     """The processes of one attempt in this pod."""
 
-    members: dict[int, Rank] = field(default_factory=dict)
+    members: dict[int, RankProcess] = field(default_factory=dict)
     """The rank processes, keyed by global rank."""
     fork_server: ForkServer | None = None
     """The fork server, which is a child of the agent but must not be killed with the ranks."""
@@ -174,21 +174,21 @@ class Ranks:
         rank: int,
         command: Sequence[str],
         environ: Mapping[str, str],
-        listener: int | None,
-        heard: Heard,
-        output_ended: Callable[[], None],
+        listener_fd: int | None,
+        on_line: LineCallback,
+        on_eof: Callable[[], None],
     ) -> None:
         """Start one rank. It inherits the rendezvous socket `listener_fd`, if one is given."""
-        self.members[rank] = start_rank(rank, command, environ, self.fork_server, listener, heard, output_ended)
+        self.members[rank] = start_rank(rank, command, environ, self.fork_server, listener_fd, on_line, on_eof)
 
-    def alive(self) -> int:
+    def count_alive(self) -> int:
         return sum(rank.exit_code is None for rank in self.members.values())
 
-    def ending(self) -> bool:
+    def is_reading_final_output(self) -> bool:
         """Return whether the output of an exited rank is still being read."""
         return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.members.values())
 
-    def reap(self, now: float) -> list[Rank]:
+    def reap(self, now: float) -> list[RankProcess]:
         """Reap all exited children, and return the ranks whose exit has just become ready to report."""
         by_pid = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
         while True:
@@ -200,42 +200,46 @@ class Ranks:
                 break
             rank = by_pid.get(pid)
             if rank is not None:
-                rank.reaped_code, rank.ended_at = os.waitstatus_to_exitcode(status), now
-                rank.last_byte = rank.output.printed() if rank.output is not None else 0
+                rank.reaped_code, rank.exited_at = os.waitstatus_to_exitcode(status), now
+                rank.output_bytes_at_exit = rank.output.count_written_bytes() if rank.output is not None else 0
             elif self.fork_server is not None and pid == self.fork_server.pid:
-                self.fork_server.reaped()
-        ended = []
-        due = [rank for rank in self.members.values() if rank.exit_code is None and rank.reaped_code is not None]
-        for rank in due:
-            if rank.ended_at is None:  # the rank could not be started
-                rank.ended_at = now
-        for rank in sorted(due, key=lambda rank: rank.ended_at or 0.0):
-            assert rank.ended_at is not None
-            held_open = now - rank.ended_at > OUTPUT_SECONDS
-            if not (rank.output is None or rank.output.ended or (held_open and rank.output.told(rank.last_byte))):
+                self.fork_server.mark_reaped()
+        exited = []
+        reaped = [rank for rank in self.members.values() if rank.exit_code is None and rank.reaped_code is not None]
+        for rank in reaped:
+            if rank.exited_at is None:  # the rank could not be started
+                rank.exited_at = now
+        for rank in sorted(reaped, key=lambda rank: rank.exited_at or 0.0):
+            assert rank.exited_at is not None
+            eof_timed_out = now - rank.exited_at > EOF_TIMEOUT_SECONDS
+            if not (
+                rank.output is None
+                or rank.output.at_eof
+                or (eof_timed_out and rank.output.has_processed(rank.output_bytes_at_exit))
+            ):
                 break  # report exits in order, or a rank that failed because of this one would be blamed
             rank.exit_code = rank.reaped_code
-            ended.append(rank)
-        return ended
+            exited.append(rank)
+        return exited
 
-    def left_over(self) -> list[int]:
+    def list_leftovers(self) -> list[int]:
         """Return the PIDs of the agent's descendants, except running ranks and the fork server."""
         known = {rank.running_pid for rank in self.members.values()}
         if self.fork_server is not None:
             known.add(self.fork_server.pid)
-        return [pid for pid in descendants(os.getpid()) if pid not in known]
+        return [pid for pid in list_descendants(os.getpid()) if pid not in known]
 
-    def living(self) -> list[int]:
+    def list_pids(self) -> list[int]:
         """Return the PIDs of the running ranks and of all processes that ranks have started."""
         ranks = [pid for rank in self.members.values() if (pid := rank.running_pid) is not None]
-        return [*ranks, *self.left_over()]
+        return [*ranks, *self.list_leftovers()]
 
     def terminate(self) -> None:
         """Send SIGTERM to each running rank only once, because many programs abort on a second signal."""
         for rank in self.members.values():
             if rank.running_pid is not None and not rank.terminated:
                 rank.terminated = True
-                for pid in programs(rank.running_pid):
+                for pid in find_sigterm_targets(rank.running_pid):
                     _signal(pid, signal.SIGTERM)
 
     def kill(self) -> None:
@@ -243,11 +247,11 @@ class Ranks:
         for rank in self.members.values():
             if rank.running_pid is not None:
                 _signal_group(rank.running_pid, signal.SIGKILL)
-        for pid in self.left_over():
+        for pid in self.list_leftovers():
             _signal(pid, signal.SIGKILL)
 
 
-def programs(leader: int) -> list[int]:
+def find_sigterm_targets(leader: int) -> list[int]:
     """Return the PIDs in a rank's process group that should receive SIGTERM.
 
     These are excluded, so that the rank can write its final checkpoint:
@@ -255,23 +259,23 @@ def programs(leader: int) -> list[int]:
     - Wrapper shells without a SIGTERM trap. They would exit first and lose the program's exit code.
     - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
     """
-    parents, living = _scan()
-    group = [pid for pid in living if _group(pid) == leader]
-    started = {parents[pid] for pid in group}
-    shells = {pid for pid in started & {*group} if _program(pid) in SHELLS}
+    parents, alive = _scan_processes()
+    group = [pid for pid in alive if _get_process_group(pid) == leader]
+    parent_pids = {parents[pid] for pid in group}
+    shells = {pid for pid in parent_pids & {*group} if _read_executable_name(pid) in SHELLS}
     reached: list[int] = []
-    beside = [pid for pid in group if parents[pid] not in group]
-    while beside:
-        reached += beside
-        beside = [pid for pid in group if parents[pid] in shells & {*beside}]
-    asked = [pid for pid in reached if pid not in shells]
-    saving = [pid for pid in asked if _catches(pid, signal.SIGTERM)]
-    if saving:
-        asked = [pid for pid in asked if pid in saving or not _reads_pipe(pid)]
-    return asked + [pid for pid in shells & {*reached} if _has_trap(pid)]
+    frontier = [pid for pid in group if parents[pid] not in group]
+    while frontier:
+        reached += frontier
+        frontier = [pid for pid in group if parents[pid] in shells & {*frontier}]
+    targets = [pid for pid in reached if pid not in shells]
+    with_handler = [pid for pid in targets if _catches_signal(pid, signal.SIGTERM)]
+    if with_handler:
+        targets = [pid for pid in targets if pid in with_handler or not _reads_pipe(pid)]
+    return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
 
 
-def _program(pid: int) -> str:
+def _read_executable_name(pid: int) -> str:
     """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
     try:
         return Path("/proc", str(pid), "exe").readlink().name
@@ -281,11 +285,13 @@ def _program(pid: int) -> str:
 
 def _has_trap(shell: int) -> bool:
     """Return whether a shell traps SIGTERM. With only an EXIT trap, bash catches all fatal signals, including SIGILL."""
-    return _catches(shell, signal.SIGTERM) and not _catches(shell, signal.SIGILL)
+    return _catches_signal(shell, signal.SIGTERM) and not _catches_signal(shell, signal.SIGILL)
 
 
-def _catches(pid: int, number: int) -> bool:
-    caught = next((line for line in _read(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0")
+def _catches_signal(pid: int, number: int) -> bool:
+    caught = next(
+        (line for line in _read_proc_file(pid, "status").splitlines() if line.startswith(b"SigCgt:")), b"SigCgt: 0"
+    )
     return bool(int(caught.split()[1], 16) >> (number - 1) & 1)
 
 
@@ -296,14 +302,14 @@ def _reads_pipe(pid: int) -> bool:
         return False
 
 
-def _group(pid: int) -> int:
+def _get_process_group(pid: int) -> int:
     try:
         return os.getpgid(pid)
     except ProcessLookupError:
         return 0
 
 
-def _read(pid: int, name: str) -> bytes:
+def _read_proc_file(pid: int, name: str) -> bytes:
     try:
         return Path("/proc", str(pid), name).read_bytes()
     except OSError:
@@ -311,14 +317,14 @@ def _read(pid: int, name: str) -> bytes:
 
 
 def _signal_group(leader: int, number: int) -> None:
-    _quietly(lambda: os.killpg(leader, number))
+    _ignore_signal_errors(lambda: os.killpg(leader, number))
 
 
 def _signal(pid: int, number: int) -> None:
-    _quietly(lambda: os.kill(pid, number))
+    _ignore_signal_errors(lambda: os.kill(pid, number))
 
 
-def _quietly(kill: Callable[[], None]) -> None:
+def _ignore_signal_errors(kill: Callable[[], None]) -> None:
     """Send a signal, ignoring processes that have exited or belong to another user. Survivors are reported later."""
     try:
         kill()
@@ -326,20 +332,20 @@ def _quietly(kill: Callable[[], None]) -> None:
         return
 
 
-def descendants(root: int) -> list[int]:
+def list_descendants(root: int) -> list[int]:
     """Return the PIDs of the live descendants of `root`. A zombie counts only if it still has running threads."""
-    for _ in range(SCANS):
-        parents, living = _scan()
-        found, torn = _below(root, parents, living)
-        if not torn:
+    for _ in range(MAX_SCANS):
+        parents, alive = _scan_processes()
+        pids, is_inconsistent = _select_descendants(root, parents, alive)
+        if not is_inconsistent:
             break
-    return found
+    return pids
 
 
-def _scan() -> tuple[dict[int, int], set[int]]:
+def _scan_processes() -> tuple[dict[int, int], set[int]]:
     """Return the parent PID of every process, and the set of PIDs that are alive."""
     parents: dict[int, int] = {}
-    living: set[int] = set()
+    alive: set[int] = set()
     for name in os.listdir("/proc"):  # noqa: PTH208 - called often
         if name.isdecimal():
             try:
@@ -349,21 +355,21 @@ def _scan() -> tuple[dict[int, int], set[int]]:
             fields = text.rsplit(")", 1)[1].split()
             parents[int(name)] = int(fields[PARENT])
             if fields[STATE] not in ("Z", "X") or int(fields[THREADS]) > 1:  # the state covers only the main thread
-                living.add(int(name))
-    return parents, living
+                alive.add(int(name))
+    return parents, alive
 
 
-def _below(root: int, parents: Mapping[int, int], living: set[int]) -> tuple[list[int], bool]:
+def _select_descendants(root: int, parents: Mapping[int, int], alive: set[int]) -> tuple[list[int], bool]:
     """Return the descendants of `root` in a scan of /proc, and whether the scan must be repeated.
 
     If a parent exited during the scan, its children have been reparented, possibly to `root`.
     """
-    found, torn = [], False
-    for pid in living:
+    pids, is_inconsistent = [], False
+    for pid in alive:
         current = pid
         while current != root and current in parents:
             current = parents[current]
-        torn = torn or current not in (root, 0)
+        is_inconsistent = is_inconsistent or current not in (root, 0)
         if current == root and pid != root:
-            found.append(pid)
-    return sorted(found), torn
+            pids.append(pid)
+    return sorted(pids), is_inconsistent

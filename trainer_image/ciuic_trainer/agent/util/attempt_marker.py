@@ -9,7 +9,7 @@ from pathlib import Path
 WIDTH_BYTES = 20
 
 
-class Marker:
+class AttemptMarker:
     def __init__(self, path: Path) -> None:
         self._path = path
         if not path.exists():

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from ciuic_trainer.system.redaction import redact_bytes
 
-HELD_LINES = 1000
-AT_ONCE = 50
+MAX_QUEUED_LINES = 1000
+LINES_PER_WRITE = 50
 """At most this many log lines are written to standard output in one call."""
-STUCK_SECONDS = 1.0
+BLOCK_TIMEOUT_SECONDS = 1.0
 """Rank output waits this long for space in the log queue. After that, lines are dropped until writing resumes."""
 
 
@@ -24,68 +24,70 @@ class _Gap:
     lines: int = 0
 
 
-class _Log:
+class _LogWriter:
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._held: list[bytes | _Gap] = []
+        self._queue: list[bytes | _Gap] = []
         """The log lines, and markers for dropped lines, that are waiting to be written."""
-        self._is_stuck = False
+        self._is_blocked = False
         self._writer: threading.Thread | None = None
 
-    def put(self, line: bytes, *, waits: bool) -> None:
+    def put(self, line: bytes, *, block: bool) -> None:
         line = redact_bytes(line)
         with self._changed:
             if self._writer is None:
-                self._writer = threading.Thread(target=self._write, name="log", daemon=True)
+                self._writer = threading.Thread(target=self._write_forever, name="log", daemon=True)
                 self._writer.start()
-            if waits and not self._has_room():
-                self._is_stuck = self._is_stuck or not self._changed.wait_for(self._has_room, STUCK_SECONDS)
-            if not waits or self._has_room():
-                self._held.append(line)
+            if block and not self._has_space():
+                self._is_blocked = self._is_blocked or not self._changed.wait_for(
+                    self._has_space, BLOCK_TIMEOUT_SECONDS
+                )
+            if not block or self._has_space():
+                self._queue.append(line)
             else:
-                self._leave_out()
+                self._drop_line()
             self._changed.notify_all()
 
-    def _has_room(self) -> bool:
-        return len(self._held) < HELD_LINES
+    def _has_space(self) -> bool:
+        return len(self._queue) < MAX_QUEUED_LINES
 
-    def _leave_out(self) -> None:
-        last = self._held[-1]
+    def _drop_line(self) -> None:
+        last = self._queue[-1]
         if not isinstance(last, _Gap):
-            self._held.append(last := _Gap())
+            self._queue.append(last := _Gap())
         last.lines += 1
 
-    def finish(self, seconds: float) -> None:
+    def flush(self, timeout_seconds: float) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: not self._held, seconds)
+            self._changed.wait_for(lambda: not self._queue, timeout_seconds)
 
-    def _write(self) -> None:
+    def _write_forever(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._held)
-                lines = [_written(one) for one in self._held[:AT_ONCE]]
-                self._held[: len(lines)] = lines  # freeze the count of any gap that is being written
+                self._changed.wait_for(lambda: self._queue)
+                lines = [_render_entry(entry) for entry in self._queue[:LINES_PER_WRITE]]
+                self._queue[: len(lines)] = lines  # freeze the count of any gap that is being written
             with suppress(OSError, ValueError):  # the reader is gone or its disk is full
                 sys.stdout.buffer.write(b"\n".join(lines) + b"\n")
                 sys.stdout.buffer.flush()
             with self._changed:
-                del self._held[: len(lines)]
-                self._is_stuck = False
+                del self._queue[: len(lines)]
+                self._is_blocked = False
                 self._changed.notify_all()
 
 
-def _written(one: bytes | _Gap) -> bytes:
-    if isinstance(one, _Gap):
-        return f"[agent] WARNING standard output was blocked: {one.lines} lines were dropped".encode()
-    return one
+def _render_entry(entry: bytes | _Gap) -> bytes:
+    if isinstance(entry, _Gap):
+        return f"[agent] WARNING standard output was blocked: {entry.lines} lines were dropped".encode()
+    return entry
 
 
-_LOG = _Log()
+_LOG = _LogWriter()
 
 
 def write_line(line: bytes) -> None:
     """Queue a line of rank output for the pod's log, blocking briefly if the queue is full."""
-    _LOG.put(line, waits=True)
+    _LOG.put(line, block=True)
 
 
 class PodLogHandler(logging.Handler):
@@ -93,7 +95,7 @@ class PodLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            _LOG.put(self.format(record).encode(errors="replace"), waits=False)
+            _LOG.put(self.format(record).encode(errors="replace"), block=False)
         except Exception:  # noqa: BLE001 - a logging call must not raise
             self.handleError(record)
 
@@ -104,6 +106,6 @@ def configure_logging() -> None:
     logging.getLogger("ciuic_trainer").setLevel(logging.INFO)
 
 
-def finish(seconds: float) -> None:
+def flush(timeout_seconds: float) -> None:
     """Wait until all queued log lines have been written or the timeout expires."""
-    _LOG.finish(seconds)
+    _LOG.flush(timeout_seconds)

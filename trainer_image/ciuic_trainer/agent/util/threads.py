@@ -9,12 +9,12 @@ from typing import TypeVar
 Result = TypeVar("Result")
 
 
-async def in_thread(threads: Executor, what: Callable[[], Result]) -> Result | Exception:
+async def run_in_thread(threads: Executor, function: Callable[[], Result]) -> Result | Exception:
     """Run a function in a worker thread and return its result or its exception.
 
     The exception is returned instead of raised, because it would go unnoticed in a task that is never awaited.
     """
-    future = asyncio.get_running_loop().run_in_executor(threads, what)
+    future = asyncio.get_running_loop().run_in_executor(threads, function)
     await asyncio.wait({future})
     error = future.exception()
     if error is None:
