@@ -23,9 +23,9 @@ from tests.support.waiting import eventually
 ENDS = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
 STANDS = {
     Chaos.LOOP: "_loop",
-    Chaos.LOCK: "_take_twice",
-    Chaos.GIL: "_wait_with_the_interpreters_lock",
-    Chaos.INPUT: "_read_what_nobody_writes",
+    Chaos.LOCK: "_deadlock",
+    Chaos.GIL: "_deadlock_with_gil",
+    Chaos.INPUT: "_block_on_read",
 }
 
 

@@ -303,7 +303,7 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
     def put(name: str, _: bytes) -> str:
         return name if name.startswith("a2/") or answers.wait(60) else ""
 
-    store = SimpleNamespace(put_evidence=put)
+    store = SimpleNamespace(put_diagnostics=put)
     with ThreadPoolExecutor(1) as threads:
         witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
@@ -316,7 +316,7 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
 
 async def test_a_store_that_does_not_answer_takes_no_thread_of_a_restore(tmp_path: Path) -> None:
     answers = threading.Event()
-    store = SimpleNamespace(put_evidence=lambda *_: answers.wait(60))
+    store = SimpleNamespace(put_diagnostics=lambda *_: answers.wait(60))
     with ThreadPoolExecutor(1) as threads:
         witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):

@@ -42,7 +42,7 @@ def test_they_learn_the_same(context: ForkServerContext, data: Path, tmp_path: P
             Prefetcher(s3.config(), disk).serve_directory(folder / "data")
             fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
             with job(context, folder, fields) as running:
-                attempt = running.start(1, data_folder=folder / "data")
+                attempt = running.start(1, data_dir=folder / "data")
                 assert attempt.wait() == (0, 0), attempt.outputs()
                 losses.append(attempt.losses() | attempt.evaluations())
     finally:

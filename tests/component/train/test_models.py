@@ -103,7 +103,7 @@ def test_it_begins_with_pretrained_weights(
     path = str(folder) if place == "folder" else "s3://checkpoints/models/tiny"
     fields = training(data, model={**model, "pretrained": path}, **LITTLE | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
-        attempt = running.start(1, patch=partial(look_into_loading, folder), data_folder=brought)
+        attempt = running.start(1, patch=partial(look_into_loading, folder), data_dir=brought)
         assert attempt.wait() == (0, 0), attempt.outputs()
         assert "\nSAME\n" in attempt.output(0), attempt.outputs()
         for rank in (0, 1):
@@ -113,7 +113,7 @@ def test_it_begins_with_pretrained_weights(
         assert Phase.RESTORE in stays, "reading them may take longer than a rank has for its start"
         for file in folder.glob("*.safetensors"):
             file.unlink()
-        again = running.start(2, restore=running.newest(), data_folder=brought)
+        again = running.start(2, restore=running.newest(), data_dir=brought)
         assert again.wait() == (0, 0), f"a restored rank reads them no more\n{again.outputs()}"
 
 

@@ -56,7 +56,7 @@ def clean(
     folder = tmp_path_factory.mktemp("clean")
     fields = training(data, trackers=["JsonLines", "TensorBoard"])
     with job(context, folder, fields, memory_every=10, checkpoint_every=STEPS) as running:
-        attempt = running.start(1, log_folder=folder / "logs")
+        attempt = running.start(1, log_dir=folder / "logs")
         assert attempt.wait() == (0, 0), attempt.outputs()
         yield running, attempt
 

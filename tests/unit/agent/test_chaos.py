@@ -20,9 +20,7 @@ def test_no_node_runs_out_of_memory_for_want_of_a_limit(tmp_path: Path, monkeypa
 
 
 def test_who_slows_a_rank_down_says_nothing_when_it_is_killed() -> None:
-    source = (
-        "import signal; from ciuic_trainer.ipc import fault_injection as chaos; chaos.INFLICT['slow'](); signal.pause()"
-    )
+    source = "import signal; from ciuic_trainer.ipc import fault_injection as chaos; chaos.FAULT_HANDLERS['slow'](); signal.pause()"
     with subprocess.Popen([sys.executable, "-c", source], stderr=subprocess.PIPE) as rank:
         assert rank.stderr is not None
         stat = Path(f"/proc/{rank.pid}/stat")

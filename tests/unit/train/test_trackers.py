@@ -48,7 +48,7 @@ def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, m
 
     monkeypatch.setattr(EventFile, "add", fail)
     (tmp_path / "rank-00000.jsonl").symlink_to("/dev/full")
-    env: Any = SimpleNamespace(attempt=1, rank=0, log_folder=tmp_path, job="team/tiny")
+    env: Any = SimpleNamespace(attempt=1, rank=0, log_dir=tmp_path, job="team/tiny")
     log = Log(env, {}, out := io.StringIO(), (TrackerKind.JSON_LINES, TrackerKind.TENSORBOARD))
     for step in (1, 2):
         log.record("step", step=step, loss=2.5)
