@@ -99,11 +99,11 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a stop pattern of a rule that waits for nothing": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "a", "stopPattern": "b"}]}),
-        "watchdog.logRules[].stopPattern ends what expectWithinSeconds or recurEverySeconds wait for",
+        "watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds",
     ),
     "s3 path without bucket": (
         job(checkpoint={"path": "s3:///ckpts"}),
-        "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; write for example"
+        "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; for example, use"
         " s3://my-bucket/deepseek-ckpts",
     ),
     "a local path": (
@@ -112,7 +112,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "every and memory": (
         job(checkpoint={"path": "s3://ckpt/tests", "everySteps": 25, "memory": {"everySteps": 10}}),
-        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot; change one of"
+        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots; change one of"
         " the two",
     ),
     "zero every": (
@@ -121,15 +121,15 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "endpoint": (
         job(checkpoint={"path": "s3://ckpt/tests", "s3": {"endpoint": "minio:9000"}}),
-        "checkpoint.s3.endpoint must begin with http:// or https://; write for example http://minio:9000",
+        "checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000",
     ),
     "no path at all": (
         job(checkpoint=None),
-        "spec.checkpoint.path is missing and training needs it to survive a restart; write for example s3://my-bucket/deepseek-ckpts",
+        "spec.checkpoint.path is missing and training needs it to survive a restart; for example, use s3://my-bucket/deepseek-ckpts",
     ),
     "a command with checkpoints of unknown size": (
         job(training=None, command=["python", "train.py"]),
-        "checkpoint.memory.sizeLimit is required with command, whose state nobody can estimate; write three times",
+        "checkpoint.memory.sizeLimit is required with command, because the state size of a custom script is unknown; set it",
     ),
     "a command with the annotation": (
         annotated("s3://ckpt/tests", job(**SCRIPT)),
@@ -150,7 +150,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "a container of another name": (
         job(podTemplate={"spec": {"containers": [{"name": "main", "resources": {}}]}}),
-        "podTemplate.spec.containers[] holds a container that is not trainer and has no image; name it trainer",
+        "podTemplate.spec.containers[] has a container that is not trainer and has no image; name it trainer",
     ),
     "hostPID": (
         job(podTemplate={"spec": {"hostPID": True}}),

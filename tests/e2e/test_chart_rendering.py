@@ -179,7 +179,7 @@ def test_receiver_namespaces_reach_the_operator() -> None:
 def test_two_receivers_of_one_name_are_refused() -> None:
     twice = [f"alerts.receivers[{n}].{key}={value}" for n in (0, 1) for key, value in RECEIVER.items()]
     result = helm("template", "deepseekjob", str(CHART), "--set", ",".join(twice))
-    assert result.returncode != 0 and "two that are called oncall" in result.stderr
+    assert result.returncode != 0 and "two receivers named oncall" in result.stderr
 
 
 def test_the_hub_is_named_as_its_service() -> None:

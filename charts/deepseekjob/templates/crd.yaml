@@ -1053,11 +1053,11 @@ spec:
                         type: object
                         description: ZeRO settings that are passed to DeepSpeed and override the trainer's defaults.
                         x-kubernetes-validations:
-                        - message: 'training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages keep all
-                            weights on the device; set stage to 3, or remove offload_param'
+                        - message: 'training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages keep weights
+                            on the device; set stage to 3 or remove the offload'
                           rule: self.stage == 3 || !has(self.offload_param) || self.offload_param.device == 'none'
                         - message: 'training.deepspeed.zero_optimization.stage3_gather_16bit_weights_on_model_save is not
-                            supported: use ciuic-export to convert a checkpoint to model weights; remove this key'
+                            supported: ciuic-export converts checkpoints to model weights; remove it'
                           rule: '!has(self.stage3_gather_16bit_weights_on_model_save)'
                         - message: 'training.deepspeed.zero_optimization.allgather_partitions is not supported: all stages
                             run on the ZeRO-3 engine, which does not have this option; remove it'
@@ -1286,8 +1286,8 @@ spec:
                 description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
                   to the checkpoints that the script saves with `ciuic_trainer.checkpoint`.
                 x-kubernetes-validations:
-                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded
-                    from a snapshot; change one of the two'
+                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;
+                    change one of the two'
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
                 properties:
@@ -1922,17 +1922,18 @@ spec:
                     type: integer
                   hardware:
                     type: integer
-                    description: After faults of GPUs. They count against watchdog.restarts as those of software do.
+                    description: Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts.
                   disruption:
                     type: integer
-                    description: Pods and nodes that were taken away or lost; free.
+                    description: Restarts after disruptions, such as an evicted pod or a lost node. They do not count toward
+                      the restart limit.
                   falsePositive:
                     type: integer
-                    description: Of all of them, those of ranks that were said to stand still and completed another step before
-                      they were ended.
+                    description: Restarts for a suspected hang in which the ranks completed another step before they were
+                      killed.
               lastFailure:
                 type: object
-                description: The newest failure, as a person wants it told.
+                description: Details of the job's most recent failure.
                 required:
                 - reason
                 - message
@@ -1951,20 +1952,21 @@ spec:
                     type: string
                   at:
                     type: string
-                    description: When it was seen.
+                    description: When the operator detected the failure, in RFC 3339 format.
                   attempt:
                     type: integer
                     description: The attempt that failed.
                   diagnosticsURI:
                     type: string
-                    description: Where stacks, progress and last lines of the ranks are kept, as JSON, one file per slot.
+                    description: The S3 location of the ranks' stack traces, progress and last log lines, with one JSON file
+                      per pod.
                     maxLength: 1280
                   detectedSeconds:
                     type: integer
-                    description: From the failure to seeing it.
+                    description: Time from the failure until the operator detected it.
                   recoveredSeconds:
                     type: integer
-                    description: From the failure to the next completed step; absent where a suspension came between.
+                    description: Time from the failure to the next completed step. Absent if the job was suspended in between.
               failureHistory:
                 type: array
                 description: The newest failures and older ones that still count toward a limit, oldest first. See `kubectl
@@ -1972,7 +1974,8 @@ spec:
                 maxItems: 20
                 items:
                   type: object
-                  description: 'One failure: for budgets and crash loops, and with what it cost.'
+                  description: A failure and the cost of recovering from it. Restart limits and crash loop detection use these
+                    records.
                   required:
                   - at
                   - reason
@@ -1982,7 +1985,7 @@ spec:
                   properties:
                     at:
                       type: string
-                      description: When it was seen.
+                      description: When the operator detected the failure, in RFC 3339 format.
                     reason:
                       type: string
                     fingerprint:
@@ -1998,13 +2001,14 @@ spec:
                       - PeerFailed
                     countsTowardLimit:
                       type: boolean
-                      description: False for disruptions, which are free.
+                      description: Whether the failure counts toward the restart limit. Disruptions such as evictions do not.
                     correlated:
                       type: boolean
-                      description: 'Many jobs, or several nodes of this one, failed at once: no node is blamed.'
+                      description: Whether many jobs, or several nodes of this job, failed together. No node is excluded for
+                        such a failure.
                     step:
                       type: integer
-                      description: The newest completed step of what it had trained until it failed.
+                      description: The last step that the job completed before the failure.
                     slot:
                       type: integer
                     rank:
@@ -2013,16 +2017,17 @@ spec:
                       type: string
                     incarnation:
                       type: integer
-                      description: 'Of the pod that ended: the last number in its name.'
+                      description: The serial number of the failed pod, which is the last number in its name.
                     attempt:
                       type: integer
                       description: The attempt that failed.
                     failedAt:
                       type: string
-                      description: 'When it happened, as far as an agent could say: RFC 3339, with milliseconds.'
+                      description: When the failure occurred according to the agent, in RFC 3339 format with milliseconds.
                     restored:
                       type: object
-                      description: 'What was restored; absent with a tier that is none: step 0.'
+                      description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
+                        restarted at step 0.
                       required: &id006
                       - step
                       - attempt
@@ -2033,8 +2038,8 @@ spec:
                           type: integer
                     tier:
                       type: string
-                      description: memory, peer (one pod's from its neighbour's), s3, or none; absent until ranks were let
-                        go again.
+                      description: 'The source of the restored checkpoint: memory, peer (a replica in another pod), s3 or
+                        none. Absent until the ranks restart.'
                       enum: &id004
                       - memory
                       - peer
@@ -2042,49 +2047,52 @@ spec:
                       - none
                     lostSteps:
                       type: integer
-                      description: Steps that were completed and had to be done again; absent until ranks were let go again.
+                      description: Number of completed steps that had to be repeated. Absent until the ranks restart.
                     stages:
                       type: object
-                      description: What the recovery took, stage by stage, in milliseconds.
+                      description: The duration of each recovery stage in milliseconds.
                       properties:
                         detect:
                           type: integer
-                          description: From the failure until the operator could know of it. What only Kubernetes says of
-                            a pod or node happened when it said so.
+                          description: Time from the failure until the operator could detect it. Pod and node failures are
+                            dated by when Kubernetes reported them.
                         decide:
                           type: integer
-                          description: 'Until the restart was decided: of ranks that do not move, the time in which their
-                            stacks were collected and judged.'
+                          description: Time until the operator decided to restart. For a hang, this includes collecting and
+                            analyzing stack traces.
                         kill:
                           type: integer
-                          description: Until no rank of the failed attempt ran in any pod that was left.
+                          description: Time until all ranks of the failed attempt had exited in the remaining pods.
                         pods:
                           type: integer
-                          description: Until every slot had a pod whose agent was ready, the checkpoint was chosen, and the
-                            ranks were let go.
+                          description: Time until all pods were ready, a checkpoint was selected, and the agents were instructed
+                            to start the ranks.
                         restore:
                           type: integer
-                          description: Until every pod had its shards of the checkpoint and launched its ranks.
+                          description: Time until every pod had fetched its checkpoint shards and launched its ranks.
                         start:
                           type: integer
-                          description: Until every rank had started, met the others and loaded its shard.
+                          description: Time until every rank had completed the rendezvous and loaded its checkpoint shard.
                         firstStep:
                           type: integer
-                          description: Until a step was completed.
+                          description: Time until the first training step after the restart completed.
                     falsePositive:
                       type: boolean
-                      description: 'The ranks had moved on before they were ended: there was no need.'
+                      description: Whether the restart was unnecessary because the ranks made progress again before they were
+                        killed.
                     recovered:
                       type: boolean
-                      description: A step was completed again. Stays false where the next failure, or a suspension, cut the
-                        recovery short.
+                      description: Whether a step completed after the restart. It stays false if another failure or a suspension
+                        interrupted the recovery.
                     diagnosticsURI:
                       type: string
-                      description: Where it is kept, once another failure has taken the place of this one in `lastFailure`.
+                      description: The S3 location of this failure's diagnostics. It is set when a newer failure replaces
+                        this one in `lastFailure`.
                       maxLength: 1280
               backoff:
                 type: object
-                description: Before a restart, because the site is at fault or the same failure came again.
+                description: The delay before the next restart after a correlated or repeated failure. Absent unless the job
+                  is backing off.
                 required:
                 - until
                 - message
@@ -2093,23 +2101,24 @@ spec:
                     type: string
                   until:
                     type: string
-                    description: RFC 3339.
+                    description: When the backoff ends, in RFC 3339 format.
                   message:
                     type: string
                     maxLength: 256
                   exemptFromLimit:
                     type: boolean
-                    description: 'Many jobs failed at once: the failure is not counted.'
+                    description: Whether the failure is exempt from the restart limit because many jobs failed together.
                   repeatedFailure:
                     type: boolean
-                    description: 'The failure is the job''s own, and came twice: a third one ends the job.'
+                    description: Whether the job is backing off because the same failure occurred twice. A third occurrence
+                      fails the job.
               excludedNodes:
                 type: array
                 description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
                 maxItems: 32
                 items:
                   type: object
-                  description: 'A node that the job''s pods keep off: ranks failed there, or it is about to go.'
+                  description: A node that is excluded from scheduling for this job because of failures or because it is terminating.
                   required:
                   - node
                   - reason
@@ -2135,13 +2144,14 @@ spec:
                       maxLength: 128
                     until:
                       type: string
-                      description: RFC 3339; from then on it is like any other.
+                      description: When the node exclusion expires, in RFC 3339 format.
                     required:
                       type: boolean
-                      description: 'False: no other node took the pod, so this one is only the last choice.'
+                      description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
+                        node can run the pod.
               slowRank:
                 type: object
-                description: The rank that holds up the others because it works slower.
+                description: 'A straggler: a rank that computes more slowly than the others and delays them.'
                 required:
                 - rank
                 - since
@@ -2153,13 +2163,13 @@ spec:
                     type: string
                   percent:
                     type: integer
-                    description: What its own part of a micro-step takes, of what that of its peers takes.
+                    description: The rank's compute time per micro-step, as a percentage of that of the other ranks.
                   sustained:
                     type: boolean
-                    description: 'For a minute: it is told.'
+                    description: Whether the rank has been slow for at least a minute, which sets the SlowRank condition.
                   loadPercent:
                     type: integer
-                    description: Runnable processes for each CPU of its node when that was told.
+                    description: The node's load average per CPU, in percent, when the straggler was reported.
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect only after the job is suspended
@@ -2194,14 +2204,14 @@ spec:
                       maxLength: 2048
                     slot:
                       type: integer
-                      description: 'Where it is so, of several places the first; absent: of the whole job.'
+                      description: The index of the first affected pod. Absent if the condition applies to the whole job.
                     rank:
                       type: integer
                     node:
                       type: string
                     diagnosticsURI:
                       type: string
-                      description: 'Of ranks that stand still: where their stacks are kept.'
+                      description: The S3 location of the stack traces of stalled ranks.
                       maxLength: 1280
                     findings:
                       type: array
@@ -2275,11 +2285,11 @@ spec:
                         type: integer
                       tier:
                         type: string
-                        description: memory or s3.
+                        description: 'Where the checkpoint is stored: memory or s3.'
                         enum: *id004
                       at:
                         type: string
-                        description: RFC 3339.
+                        description: When the operator first observed the checkpoint, in RFC 3339 format.
                   lastCommitted:
                     type: object
                     description: The latest checkpoint in S3 that the job can resume from. While it is set, the job never
@@ -2292,11 +2302,11 @@ spec:
                         type: integer
                       tier:
                         type: string
-                        description: memory or s3.
+                        description: 'Where the checkpoint is stored: memory or s3.'
                         enum: *id004
                       at:
                         type: string
-                        description: RFC 3339.
+                        description: When the operator first observed the checkpoint, in RFC 3339 format.
                   restored:
                     type: object
                     description: The checkpoint that the current attempt started from. Absent if it started at step 0.
@@ -2359,7 +2369,7 @@ spec:
                               type: integer
                         skips:
                           type: array
-                          description: What it was told to leave out.
+                          description: The ranges of training samples that the attempt was instructed to skip.
                           maxItems: 8
                           items:
                             type: object
@@ -2371,14 +2381,14 @@ spec:
                                 type: integer
                               end:
                                 type: integer
-                                description: 'Places in the order of the samples: first to end - 1.'
+                                description: The exclusive end of the range of skipped sample indices, which starts at `first`.
                               rateFactor:
                                 type: number
-                                description: On the learning rate, from the restored step on.
+                                description: The learning rate is multiplied by this factor from the restored step onward.
                   rollback:
                     type: object
-                    description: What the trainer asked for when the model's numbers went wrong, until the next attempt does
-                      it.
+                    description: A rollback that the trainer requested after training diverged. The next attempt carries it
+                      out.
                     required:
                     - toStep
                     properties:
@@ -2393,10 +2403,10 @@ spec:
                             type: integer
                           end:
                             type: integer
-                            description: 'Places in the order of the samples: first to end - 1.'
+                            description: The exclusive end of the range of skipped sample indices, which starts at `first`.
                           rateFactor:
                             type: number
-                            description: On the learning rate, from the restored step on.
+                            description: The learning rate is multiplied by this factor from the restored step onward.
                   nextIncarnation:
                     type: integer
                     description: The serial number of the next pod. It is persisted before the pod is created.
@@ -2418,26 +2428,26 @@ spec:
                     properties:
                       since:
                         type: string
-                        description: RFC 3339, with milliseconds.
+                        description: When the ranks first started, in RFC 3339 format with milliseconds.
                       suspendedMilliseconds:
                         type: integer
-                        description: Milliseconds of all suspensions that are over.
+                        description: The total duration of the job's past suspensions.
                       suspendedSince:
                         type: string
-                        description: RFC 3339, with milliseconds; while it is set, the account stands still.
+                        description: When the current suspension began, in RFC 3339 format with milliseconds. Accounting is
+                          paused while it is set.
                       attempt:
                         type: integer
-                        description: The attempt that completed the newest step; while it trains, the time between its steps
-                          is kept.
+                        description: The attempt that completed the latest step. The time between its steps counts as productive.
                       marks:
                         type: array
-                        description: The first two, two for each ten minutes of the last hour, and the newest ones; what lies
-                          between is taken from a line.
+                        description: 'Progress samples: the first two, two per 10 minutes of the last hour, and the latest
+                          ones. Values between samples are interpolated linearly.'
                         minItems: 1
                         maxItems: 24
                         items:
                           type: object
-                          description: One moment at which a step of the lineage was seen completed.
+                          description: A sample of the job's elapsed and productive time, taken when a training step completed.
                           required:
                           - step
                           - elapsedMilliseconds
@@ -2447,11 +2457,10 @@ spec:
                               type: integer
                             elapsedMilliseconds:
                               type: integer
-                              description: Milliseconds since the account began, those in which the job was suspended left
-                                out.
+                              description: Time since the ranks first started, excluding suspensions.
                             productiveMilliseconds:
                               type: integer
-                              description: Milliseconds until then that went into steps of the lineage.
+                              description: The part of the elapsed time that was spent on steps that were not lost.
                   budget:
                     type: object
                     description: The restarts that count toward watchdog.restarts.max.
@@ -2475,21 +2484,21 @@ spec:
                     properties:
                       backoffSeconds:
                         type: integer
-                        description: Total so far. Once it reaches the operator's limit, failures count toward the job's restart
-                          limits again.
+                        description: The total backoff so far. Once it reaches the operator's limit, failures count toward
+                          the restart limit again.
                       lastRestartTime:
                         type: string
                         description: When the job last restarted after a correlated failure, in RFC 3339 format.
                       step:
                         type: integer
-                        description: The last completed step at that time.
+                        description: The last completed step when the job last restarted after a correlated failure.
                   phaseDurations:
                     type: array
                     description: The measured phase durations from which hang timeouts are computed.
                     maxItems: 16
                     items:
                       type: object
-                      description: 'How long ranks stay in one place in a phase: 99 of 100 movements were quicker.'
+                      description: The p99 time between progress updates of the ranks in one training phase.
                       required:
                       - phase
                       - p99Milliseconds

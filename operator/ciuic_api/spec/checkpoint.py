@@ -73,7 +73,7 @@ class Checkpoint(Schema):
             cel(
                 "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
                 " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
-                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: each checkpoint is uploaded from a snapshot;"
+                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;"
                 " change one of the two",
             )
         )

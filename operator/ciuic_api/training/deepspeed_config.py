@@ -26,15 +26,20 @@ UNSUPPORTED_KEYS = {
 """The DeepSpeed keys that the built-in trainer rejects, each with an explanation for the user."""
 _NOT_IN_STAGE_3 = "all stages run on the ZeRO-3 engine, which does not have this option; remove it"
 UNSUPPORTED_ZERO_KEYS = {
-    "stage3_gather_16bit_weights_on_model_save": "use ciuic-export to convert a checkpoint to model weights; remove this key",
+    "stage3_gather_16bit_weights_on_model_save": "ciuic-export converts checkpoints to model weights; remove it",
     "allgather_partitions": _NOT_IN_STAGE_3,
     "allgather_bucket_size": _NOT_IN_STAGE_3,
     "reduce_scatter": "each rank always receives only its own gradient partition; remove it",
     "round_robin_gradients": _NOT_IN_STAGE_3,
 }
 """The `zero_optimization` keys that the built-in trainer rejects, each with an explanation for the user."""
-OFFLOAD_NEEDS_STAGE_3 = f"{ZERO}.offload_param needs stage 3: lower stages keep all weights on the device; set stage to 3, or remove offload_param"
-NVME_NEEDS_PATH = f"{ZERO}: nvme_path must be set if and only if the offload device is nvme; set it, for example to /cache, or remove it"
+OFFLOAD_NEEDS_STAGE_3 = (
+    f"{ZERO}.offload_param needs stage 3: lower stages keep weights on the device; set stage to 3 or remove the offload"
+)
+NVME_NEEDS_PATH = (
+    f"{ZERO}: nvme_path must be set if and only if the offload device is nvme;"
+    " set it, for example to /cache, or remove it"
+)
 CONFLICTING_PRECISIONS = (
     "training.deepspeed.fp16.enabled and bf16.enabled must not both be true; disable one of the two"
 )

@@ -226,8 +226,10 @@ def find_model_size_error(training: "Training", world_size: int) -> str | None:
         return None
     return (
         f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"
-        f" {MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism. Every rank would gather"
-        f" {_format_bytes(2 * model.layer_parameters)} for one layer and need about {estimate_memory(training, world_size, cpu=False)}; set"
+        f" {MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM / 1e9:.0f} billion, it needs expert parallelism."
+        " Every rank would gather"
+        f" {_format_bytes(2 * model.layer_parameters)} for one layer and need about"
+        f" {estimate_memory(training, world_size, cpu=False)}; set"
         " training.expertParallel, for example to 8, or choose fewer layers or experts"
     )
 

@@ -44,7 +44,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             {"model": {"firstKDenseReplace": 4}},
             "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
         ),
-        ({"model": {"config": LLAMA}}, "training.model.parameters must be given with config, and only with it"),
+        ({"model": {"config": LLAMA}}, "training.model.parameters must be set if and only if config is set"),
         (
             {"model": {"config": LLAMA, "parameters": 9, "numHiddenLayers": 4}},
             "config describes the whole model; remove preset",
@@ -52,7 +52,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"model": {"config": {"model_type": "llama"}, "parameters": 9}}, "training.model.config.vocab_size: Required"),
         (
             {"model": {"config": LLAMA, "parameters": 9}, "auxLossCoefficient": 0.1},
-            "training.auxLossCoefficient is for DeepSeek's experts",
+            "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3",
         ),
         ({"expertParallel": 3}, "training.expertParallel must divide the routed experts of a DeepSeek preset"),
         (
@@ -62,7 +62,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"expertParallel": 2}, "training.expertParallel must divide nodes x ranksPerNode"),
         ({"learningRate": {"peak": 11}}, "training.learningRate.peak must be from 0 to 10"),
         ({"model": {"pretrained": "/models/mine"}}, "training.data is required for this model"),
-        ({"model": {"preset": "DeepSeek-V2-Lite"}}, "its default is for the tiny model; state it"),
+        ({"model": {"preset": "DeepSeek-V2-Lite"}}, "its default is for the tiny model; set a lower value"),
         ({"learningRate": {"schedule": "cosine"}}, 'supported values: "Cosine", "QuarterCosine", "RisingCosine"'),
         ({"learningRate": {"warmup": "PerLayer"}}, 'supported values: "Uniform", "LayerWise"'),
         ({"learningRate": {"schedul": "Cosine"}}, 'unknown field "spec.training.learningRate.schedul"'),
@@ -88,10 +88,13 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "training.accumulation.stages[].fromStep must be from 1",
         ),
         *(
-            ({"deepspeed": {key: {"type": "x"}}}, f"training.deepspeed.{key} is refused: ")
+            ({"deepspeed": {key: {"type": "x"}}}, f"training.deepspeed.{key} is not supported: ")
             for key in sorted(REFUSED_OBJECTS)
         ),
-        ({"deepspeed": {"train_batch_size": 32}}, "training.deepspeed.train_batch_size is refused: it follows from"),
+        (
+            {"deepspeed": {"train_batch_size": 32}},
+            "training.deepspeed.train_batch_size is not supported: it is derived from",
+        ),
         ({"deepspeed": {"prescale_gradients": True}}, 'unknown field "spec.training.deepspeed.prescale_gradients"'),
         # its sequence parallelism takes MLA's heads for as wide as their rotary part, and fails
         (
@@ -106,7 +109,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"deepspeed": {"zero_optimization": {"offload_param": {"device": "disk"}}}}, 'values: "none", "cpu"'),
         (
             {"deepspeed": {"zero_optimization": {"offload_param": {"device": "cpu", "nvme_path": "/cache"}}}},
-            "training.deepspeed.zero_optimization: an offload has an nvme_path with device nvme, and only then",
+            "training.deepspeed.zero_optimization: nvme_path must be set if and only if the offload device is nvme",
         ),
         (
             {"deepspeed": {"fp16": {"enabled": True}, "bf16": {"enabled": True}}},
@@ -163,14 +166,14 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 requires precision fp8; set that"),
         (
             {"data": {"path": "HuggingFaceFW/fineweb"}},
-            "training.data.path must be a folder in the pod, as /data/x, or in S3",
+            "training.data.path must be a directory in the pod, such as /data/x, or an S3 URI",
         ),
-        ({"data": {"sources": [{"path": "gs://x/y"}]}}, "training.data.sources[].path must be a folder in the pod"),
+        ({"data": {"sources": [{"path": "gs://x/y"}]}}, "training.data.sources[].path must be a directory in the pod"),
         (
             {"model": {"pretrained": "deepseek-ai/DeepSeek-V2-Lite"}},
-            "training.model.pretrained must be a folder in the pod",
+            "training.model.pretrained must be a directory in the pod",
         ),
-        ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; state it"),
+        ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; set a lower value"),
     ],
 )
 def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence: str) -> None:
@@ -181,14 +184,20 @@ def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence:
 @pytest.mark.parametrize(
     ("fields", "sentence"),
     [
-        ({"command": ["torchrun", "train.py"]}, "command starts ranks itself, and as it is run once for each rank"),
-        ({"command": ["/opt/venv/bin/torchrun", "train.py"]}, "command starts ranks itself"),
-        ({"command": ["python", "-m", "torch.distributed.run", "train.py"]}, "command starts ranks itself"),
-        ({"command": ["python", "-m", "torch.distributed.launch", "train.py"]}, "command starts ranks itself"),
-        ({"command": ["bash", "-c", "cd /x && torchrun --nproc-per-node 8 train.py"]}, "command starts ranks itself"),
-        ({"command": ["bash", "-c", "cd /x\n/opt/bin/accelerate launch train.py"]}, "command starts ranks itself"),
-        ({"command": ["sh", "-c", "cd /x; exec deepspeed --num_gpus 8 train.py"]}, "command starts ranks itself"),
-        ({"command": ["sh", "-c", "python -m torch.distributed.run train.py"]}, "command starts ranks itself"),
+        (
+            {"command": ["torchrun", "train.py"]},
+            "command must not use a launcher such as torchrun: it already runs once per rank",
+        ),
+        ({"command": ["/opt/venv/bin/torchrun", "train.py"]}, "command must not use a launcher"),
+        ({"command": ["python", "-m", "torch.distributed.run", "train.py"]}, "command must not use a launcher"),
+        ({"command": ["python", "-m", "torch.distributed.launch", "train.py"]}, "command must not use a launcher"),
+        (
+            {"command": ["bash", "-c", "cd /x && torchrun --nproc-per-node 8 train.py"]},
+            "command must not use a launcher",
+        ),
+        ({"command": ["bash", "-c", "cd /x\n/opt/bin/accelerate launch train.py"]}, "command must not use a launcher"),
+        ({"command": ["sh", "-c", "cd /x; exec deepspeed --num_gpus 8 train.py"]}, "command must not use a launcher"),
+        ({"command": ["sh", "-c", "python -m torch.distributed.run train.py"]}, "command must not use a launcher"),
         ({"command": ["sh", "-c", "# was: torchrun train.py\npkill torchrun ; python train.py"]}, ""),
         ({"command": ["bash", "-c", "pip install deepspeed accelerate && python train.py"]}, ""),
         ({"command": ["bash", "-c", "torchrun --nnodes=2 --rdzv-endpoint=a:1 train.py"]}, ""),
@@ -197,7 +206,7 @@ def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence:
         ({"command": ["python", "train.py"]}, ""),
         (
             {"command": ["python", "x"], "podTemplate": {"spec": {"containers": [{"name": "trainer", "args": ["x"]}]}}},
-            "gives trainer a command, which would take the place of the agent; write it as spec.command",
+            "sets command or args for trainer, which would replace the agent; use spec.command",
         ),
         (
             {
@@ -221,7 +230,7 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
     [
         (
             {"accelerator": "custom"},
-            "customAccelerator and accelerator: custom must be used together; give both or neither",
+            "customAccelerator and accelerator: custom must be used together; set both or neither",
         ),
         ({"customAccelerator": CUSTOM}, "customAccelerator and accelerator: custom must be used together"),
         (

@@ -124,4 +124,4 @@ def test_what_does_not_fit_is_refused_before_anything_is_built(
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
-    assert re.search(r"training needs about \d+ GiB a rank .* and a rank has ", attempt.output(0))
+    assert re.search(r"training needs about \d+ GiB per rank .* but each rank has only ", attempt.output(0))

@@ -74,7 +74,7 @@ def test_numbers_out_of_their_bounds() -> None:
 
 
 def test_a_model_whose_layers_no_rank_can_gather() -> None:
-    with pytest.raises(CliError, match=r"671 billion .* GiB a rank \(weights .*; set training\.expertParallel"):
+    with pytest.raises(CliError, match=r"671 billion .* GiB per rank \(weights .*; set training\.expertParallel"):
         memory(changed(training={"steps": 10, "model": {"preset": "DeepSeek-V3"}}))
 
 

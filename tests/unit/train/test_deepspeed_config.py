@@ -49,13 +49,15 @@ def test_what_is_passed_through() -> None:
 @pytest.mark.parametrize("key", UNSUPPORTED_KEYS)
 def test_refused_keys_say_what_to_do_instead(key: str) -> None:
     value: Any = {"train_batch_size": 32, "communication_data_type": "fp32"}.get(key, {"type": "x"})
-    with pytest.raises(pydantic.ValidationError, match=f"training.deepspeed.{key} is refused: .*(remove it|enable)"):
+    with pytest.raises(
+        pydantic.ValidationError, match=f"training.deepspeed.{key} is not supported: .*(remove it|enable)"
+    ):
         DeepSpeed.model_validate({key: value})
 
 
 @pytest.mark.parametrize("key", UNSUPPORTED_ZERO_KEYS)
 def test_so_do_those_of_zero(key: str) -> None:
-    with pytest.raises(pydantic.ValidationError, match=rf"zero_optimization.{key} is refused: .*remove it"):
+    with pytest.raises(pydantic.ValidationError, match=rf"zero_optimization.{key} is not supported: .*remove it"):
         DeepSpeed.model_validate({"zero_optimization": {key: True}})
 
 

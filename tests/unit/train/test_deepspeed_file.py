@@ -36,14 +36,17 @@ def test_it_is_as_good_as_one_in_the_job(tmp_path: Path) -> None:
         (None, "ds_config.json of ConfigMap mine is no configuration: "),
         ("{", "ds_config.json of ConfigMap mine is no configuration: Invalid JSON"),
         ('{"prescale_gradients": true}', "no configuration: prescale_gradients: Extra inputs are not permitted"),
-        ('{"optimizer": {"type": "Adam"}}', "training.deepspeed.optimizer is refused: it is AdamW"),
+        (
+            '{"optimizer": {"type": "Adam"}}',
+            "training.deepspeed.optimizer is not supported: the trainer always uses AdamW",
+        ),
         (
             '{"gradient_clipping": -1}',
             "training.deepspeed.gradient_clipping must be from 0 to 1000000.0; 1.0 is common",
         ),
         (
             '{"zero_optimization": {"offload_param": {"device": "nvme"}}}',
-            "an offload has an nvme_path with device nvme",
+            "nvme_path must be set if and only if the offload device is nvme",
         ),
         ('{"zero_optimization": {"stage": 0}}', "zero_optimization.stage must be from 1 to 3"),
         ('{"zero_optimization": {"stage": 2, "offload_param": {"device": "cpu"}}}', "offload_param needs stage 3"),

@@ -82,7 +82,7 @@ def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> No
 def test_what_would_fit_is_named() -> None:
     assert find_memory_error(training(), 64, room(80)) is None
     sentence = find_memory_error(training(), 8, room(40)) or ""
-    assert "and a rank has 40.00 GiB on its device; it would fit with " in sentence
+    assert "but each rank has only 40.00 GiB of device memory; it would fit with " in sentence
     assert "offload_optimizer: {device: cpu}" in sentence and " or 32 ranks instead of 8" in sentence
     assert "more ranks with more memory" in (find_memory_error(training(), 2, room(1)) or "")
 
@@ -92,13 +92,13 @@ def test_what_is_offloaded_must_fit_into_the_host() -> None:
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
     assert find_memory_error(offloads, 8, room(40, host=37)) is None
     sentence = find_memory_error(offloads, 8, room(40, host=36)) or ""
-    assert "; on the host 36.57 GiB, and a rank has 36.00 GiB of its host's memory; it would fit with " in sentence
+    assert "; on the host 36.57 GiB, but each rank has only 36.00 GiB of host memory; it would fit with " in sentence
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in sentence and " or 16 ranks instead of 8" in sentence
     )
     assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, room(80, host=36)) or "")
     both = find_memory_error(offloads, 8, room(20, host=36)) or ""
-    assert ", and a rank has 20.00 GiB on its device and 36.00 GiB of its host's memory; " in both
+    assert ", but each rank has only 20.00 GiB of device memory and 36.00 GiB of host memory; " in both
 
 
 def test_offload_is_proposed_only_where_the_host_has_room() -> None:
@@ -111,7 +111,7 @@ def test_on_a_cpu_all_of_it_is_in_one_memory() -> None:
     assert find_memory_error(training(), 8, MemoryBudget(host=whole.device)) is None
     sentence = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
     assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", sentence), sentence
-    assert "and a rank has 1.00 GiB; choose a smaller" in (
+    assert "but each rank has only 1.00 GiB; choose a smaller" in (
         find_memory_error(training(), 8, MemoryBudget(host=GIB)) or ""
     )
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
@@ -158,7 +158,9 @@ def test_auto_takes_the_longest_samples(model: dict[str, Any], longest: int, gib
 
 def test_large_mixtures_need_expert_parallelism() -> None:
     sentence = find_model_size_error(training(model={"preset": "DeepSeek-V3"}), 512) or ""
-    assert sentence.startswith("training.model has 671 billion parameters: above 30 it needs expert parallelism")
+    assert sentence.startswith(
+        "training.model has 671 billion parameters: above 30 billion, it needs expert parallelism"
+    )
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
     assert find_model_size_error(training(), 8) is None

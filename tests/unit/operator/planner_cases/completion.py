@@ -285,7 +285,7 @@ ROWS: tuple[Row, ...] = (
         "the model is too large for a rank",
         world(job(training={"steps": 100, "model": {"preset": "DeepSeek-V3"}})),
         Reason.INVALID_SPEC,
-        every(no_action, says("671 billion parameters", "GiB a rank (weights ", "set training.expertParallel")),
+        every(no_action, says("671 billion parameters", "GiB per rank (weights ", "set training.expertParallel")),
     ),
     Row(
         "an invalid label edit does not stop training",
