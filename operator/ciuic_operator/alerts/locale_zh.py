@@ -137,7 +137,8 @@ CHINESE = Locale(
         Reason.NODE_LOST: "训练 Pod 所在节点失联",
         Reason.POD_LOST: "Operator 和对等 Pod 均超过 10 秒未收到该 Pod 的心跳，正在替换该 Pod",
         Reason.NETWORK_PARTITION: "Pod 可连接 Operator，但彼此网络不通；"
-        "训练停滞时将重启所有 rank；若仅一个 Pod 被隔离且有可用节点，该 Pod 将重新调度",
+        "训练停滞时将重启所有 rank；"
+        "若仅一个 Pod 被隔离且有可用节点，该 Pod 将重新调度",
         Reason.WATCHDOG_OFF: "未启用 watchdog，任务不会自动重启；可通过标签 ciuic.io/watchdog 启用",
         Reason.RESTART_LIMIT_EXCEEDED: "重启次数超过 watchdog.restarts 的上限",
         Reason.CRASH_LOOP: "同一故障出现三次且训练无进展，见 status.lastFailure 和 Pod 日志",

@@ -152,7 +152,7 @@ async def test_what_is_refused_is_not_repeated_and_the_next_message_says_so(fold
             await eventually("it is refused", lambda: counted(metrics, "dropped") == 1)
             one.put(FAILED)
             await eventually("the next arrives", lambda: counted(metrics, "sent") == 1)
-    assert len(server.got) == 2 and "1 alerts before these were not delivered" in server.got[1].raw.decode()
+    assert len(server.got) == 2 and "1 earlier alerts could not be delivered" in server.got[1].raw.decode()
 
 
 async def test_a_server_that_hangs_holds_up_nobody_else(folder: Path) -> None:
@@ -166,7 +166,7 @@ async def test_a_server_that_hangs_holds_up_nobody_else(folder: Path) -> None:
                 desk.observe(replace(job, status=failing(number)))
             await eventually("the other is told", lambda: len(well.got) == 1)
             await eventually("the deaf one is tried", lambda: deaf.got)
-            assert "99 alerts before these were not delivered" in well.got[0].raw.decode()
+            assert "99 earlier alerts could not be delivered" in well.got[0].raw.decode()
 
 
 async def test_signatures_are_what_a_server_computes(folder: Path) -> None:
@@ -273,7 +273,7 @@ async def test_a_secret_may_come_late_and_change(folder: Path, caplog: pytest.Lo
         async with delivering(one):
             one.put(RESTARTING)
             await eventually("it is said", lambda: counted(metrics, "failed") > 0)
-            assert "its Secret has no key `url`" in caplog.text
+            assert "Secret has no key `url`" in caplog.text
             (folder / "oncall/url").write_text(f"{server.url}/first")
             await eventually("it arrives", lambda: counted(metrics, "sent") == 1)
             (folder / "oncall/url").write_text(f"{server.url}/second")
@@ -297,7 +297,7 @@ async def test_a_mistake_of_ours_costs_one_message(
             monkeypatch.setattr("ciuic_operator.alerts.dispatcher.detect_alerts", lambda *_: (1 / 0 for _ in "x"))
             desk.observe(routed(["oncall"], JobStatus()))
             desk.observe(routed(["oncall"], failing(1)))
-            assert "alerts are not told" in caplog.text
+            assert "failed to queue alerts" in caplog.text
 
 
 def routed(names: list[str], status: JobStatus, when: list[str] | None = None) -> Job:

@@ -155,7 +155,7 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         assert chat.got[0].body["alerts"][0]["rank"] == 1 and {got.path for got in chat.got} == {
             "/hook/0123456789abcdef"
         }
-    assert "its Secret has no key `url`" in operator.log and "0123456789abcdef" not in operator.log
+    assert "Secret has no key `url`" in operator.log and "0123456789abcdef" not in operator.log
     assert operator.faults() == []
     await job.stop_agents()
 

@@ -1,4 +1,4 @@
-"""Alerts for the tests of texts, formats and policy."""
+"""Sample alerts for the rendering, format and queue tests."""
 
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,6 +1,6 @@
-"""What each receiver is sent: golden files in both languages, limits, escapes, signatures, and what answers mean.
+"""Tests for alert formats: golden files, size limits, escaping, signatures and response handling.
 
-After a wanted change write the golden files anew: `GOLDEN=write python -m pytest tests/unit/operator/alerts/test_formats.py`.
+Update the golden files with `GOLDEN=write python -m pytest tests/unit/operator/alerts/test_formats.py`.
 """
 
 import base64
@@ -57,7 +57,7 @@ def body(kind: ReceiverType, what: Message) -> Any:
 
 @pytest.mark.parametrize("language", ["en", "zh"])
 @pytest.mark.parametrize("kind", ReceiverType)
-def test_golden(kind: ReceiverType, language: str) -> None:
+def test_request_matches_golden_file(kind: ReceiverType, language: str) -> None:
     outgoing = compose(kind, message(RESTARTING, RECOVERED, FAILED, FRESH, language=language, dropped=3))
     shown = {"url": outgoing.url, "headers": dict(outgoing.headers), "body": json.loads(outgoing.body)}
     text = json.dumps(shown, indent=1, ensure_ascii=False) + "\n"
@@ -71,21 +71,21 @@ def test_golden(kind: ReceiverType, language: str) -> None:
 class TestLimits:
     @pytest.mark.parametrize("count", [1, 2, 5, 6, 40, 200])
     @pytest.mark.parametrize("language", ["en", "zh"])
-    def test_wecom_takes_4096_bytes(self, count: int, language: str) -> None:
+    def test_wecom_message_fits_in_4096_bytes(self, count: int, language: str) -> None:
         long = replace(RESTARTING, message="内存不足 <@all> " * 400)
         content = body(ReceiverType.WECOM, message(*[long] * count, language=language, dropped=7))["markdown"][
             "content"
         ]
         assert len(content.encode()) <= 4096
         assert content.count("<font") == content.count("</font>") and content.count("`") % 2 == 0
-        assert "7" in content.splitlines()[-1], "that some were dropped is said whatever else is cut"
+        assert "7" in content.splitlines()[-1], "the dropped count survives truncation"
         if count == 1:
-            assert len(content.encode()) > 1200, "room is used"
+            assert len(content.encode()) > 1200, "the available space is used"
         shown, more = len(re.findall("team/tiny[:：]", content)), re.search(r"(?:and|另有) (\d+)", content)
         assert shown + (int(more[1]) if more else 0) == count and (count == 200) is bool(more)
 
     @pytest.mark.parametrize("kind", CHATS)
-    def test_many_long_ones_stay_below_each_limit(self, kind: ReceiverType) -> None:
+    def test_many_long_alerts_fit_the_size_limit(self, kind: ReceiverType) -> None:
         long = replace(RESTARTING, message="Ж" * 2000, job="j" * 50, namespace="n" * 63)
         for count in (1, 5, 200):
             made = compose(kind, message(*[long] * count))
@@ -100,14 +100,14 @@ class TestLimits:
         text = compose(kind, message(*[spam] * 199, RESTARTING)).body.decode()
         assert "team/tiny" in text and "killed by SIGKILL" in text and "hostile/" in text
 
-    def test_the_gravest_is_never_cut(self) -> None:
+    def test_most_severe_alert_is_never_omitted(self) -> None:
         many = message(*[RECOVERED] * 199, replace(FAILED, job="grave"))
         content = body(ReceiverType.WECOM, many)["markdown"]["content"]
         assert content.startswith('<font color="warning">team/grave')
         assert re.search(r"and \d+ more: \d+ Recovered", content)
 
     @pytest.mark.parametrize("text", ["abc", "内存不足", "a内b存c", "🙂🙂🙂"])
-    def test_shortened_text_is_whole_utf8(self, text: str) -> None:
+    def test_truncation_preserves_utf8_characters(self, text: str) -> None:
         for limit in range(3, 20):
             cut = truncate_utf8(text, limit)
             assert len(cut.encode()) <= limit and (cut == text or cut.endswith("…"))
@@ -115,7 +115,7 @@ class TestLimits:
 
 
 class TestEscapes:
-    def test_wecom_and_dingtalk(self) -> None:
+    def test_wecom_and_dingtalk_markup_is_escaped(self) -> None:
         for kind, field in ((ReceiverType.WECOM, "content"), (ReceiverType.DINGTALK, "text")):
             text = body(kind, message(RESTARTING))["markdown"][field]
             assert "<@" not in text and "<!" not in text and "<at" not in text and "](" not in text
@@ -127,17 +127,17 @@ class TestEscapes:
             )
         assert body(ReceiverType.DINGTALK, message(RESTARTING))["at"] == {"isAtAll": False}
 
-    def test_slack(self) -> None:
+    def test_slack_markup_is_escaped(self) -> None:
         (block,) = body(ReceiverType.SLACK, message(RESTARTING))["blocks"]
         assert "&lt;＠all&gt; &lt;!channel&gt;" in block["text"]["text"] and "<" not in block["text"]["text"]
         assert "&amp; " in block["text"]["text"] and block["text"]["text"].count("`") == 2
 
-    def test_feishu(self) -> None:
+    def test_feishu_tags_are_escaped(self) -> None:
         post = body(ReceiverType.FEISHU, message(RESTARTING))["content"]["post"]["en_us"]
         assert {tag["tag"] for line in post["content"] for tag in line} == {"text"}
         assert not [line for line in post["content"] if "<at" in line[0]["text"] or "\n" in line[0]["text"]]
 
-    def test_a_reason_or_name_is_escaped_as_well(self) -> None:
+    def test_reasons_and_names_are_escaped(self) -> None:
         odd = replace(RESTARTING, reason="<@all>", node="<@all>", job="<@all>")
         for kind in (ReceiverType.WECOM, ReceiverType.DINGTALK):
             assert "<@" not in compose(kind, message(odd)).body.decode()
@@ -155,30 +155,30 @@ class TestEscapes:
         text = "torch.cuda.OutOfMemoryError in /lib/python3.12/train.py, nvidia.com/gpu, s3://bucket/run"
         assert escape_markdown(text) == text
 
-    def test_plain_keeps_what_people_search_for(self) -> None:
+    def test_ordinary_error_text_is_unchanged(self) -> None:
         assert (
             escape_markdown("CUDA error: out of memory (cuda_kernel, step 40): 0x7f!")
             == "CUDA error: out of memory (cuda_kernel, step 40): 0x7f!"
         )
 
-    def test_data_is_not_changed(self) -> None:
+    def test_webhook_message_is_not_escaped(self) -> None:
         assert body(ReceiverType.WEBHOOK, message(RESTARTING))["alerts"][0]["message"].endswith(NASTY)
 
 
 class TestSignatures:
-    def test_dingtalk(self) -> None:
+    def test_dingtalk_signature_is_in_the_query(self) -> None:
         query = parse_qs(urlsplit(compose(ReceiverType.DINGTALK, message(FAILED)).url).query)
         (stamp,) = query["timestamp"]
         wanted = hmac.new(b"SECsecret", f"{stamp}\nSECsecret".encode(), hashlib.sha256).digest()
         assert query["sign"] == [base64.b64encode(wanted).decode()] and query["access_token"] == ["0123456789abcdef"]
         assert stamp == str(int(NOW.timestamp()) * 1000)
 
-    def test_feishu(self) -> None:
+    def test_feishu_signature_is_in_the_body(self) -> None:
         made = body(ReceiverType.FEISHU, message(FAILED))
         wanted = hmac.new(f"{made['timestamp']}\nSECsecret".encode(), b"", hashlib.sha256).digest()
         assert made["sign"] == base64.b64encode(wanted).decode() and made["timestamp"] == str(int(NOW.timestamp()))
 
-    def test_webhook(self) -> None:
+    def test_webhook_signature_covers_timestamp_and_body(self) -> None:
         made = compose(ReceiverType.WEBHOOK, message(FAILED))
         signed = made.headers["X-DeepSeekJob-Timestamp"].encode() + b"." + made.body
         wanted = hmac.new(b"SECsecret", signed, hashlib.sha256).hexdigest()
@@ -191,13 +191,13 @@ class TestSignatures:
 
 
 class TestAlertmanager:
-    def test_what_is_sent_late_stands_for_its_time(self) -> None:
-        """Alertmanager was away: it tells nobody of what is over when it comes."""
+    def test_delayed_alert_gets_its_full_lifetime(self) -> None:
+        """Alertmanager sends no notification for an alert that has already expired on arrival."""
         late = replace(COMPLETE, at=NOW - timedelta(minutes=50))
         (told,) = body(ReceiverType.ALERTMANAGER, message(late))
         assert told["startsAt"] == "2026-11-30T11:10:00Z" and told["endsAt"] == "2026-11-30T12:15:00Z"
 
-    def test_an_end_has_the_labels_of_its_beginning(self) -> None:
+    def test_resolution_has_the_labels_of_the_firing_alert(self) -> None:
         (begun,) = body(ReceiverType.ALERTMANAGER, message(replace(FRESH, resolved=False)))
         (ended,) = body(ReceiverType.ALERTMANAGER, message(FRESH))
         assert begun["labels"] == ended["labels"] and ended["startsAt"] == ended["endsAt"]
@@ -208,13 +208,13 @@ class TestAlertmanager:
         ("kind", "end"),
         [("CheckpointStale", "2026-12-01T12"), ("Failed", "2026-12-01T12"), ("LogRuleTriggered", "2026-11-30T13")],
     )
-    def test_what_is_ended_does_not_end_by_itself_meanwhile(self, kind: str, end: str) -> None:
-        """S3 may be down for hours: nobody should read RESOLVED after one."""
+    def test_resolvable_alerts_do_not_expire_early(self, kind: str, end: str) -> None:
+        """An S3 outage can last for hours, so its alert must not expire after one hour."""
         begun = body(ReceiverType.ALERTMANAGER, message(replace(FAILED, kind=AlertKind(kind))))[0]
         assert begun["endsAt"].startswith(end)
 
     @pytest.mark.parametrize("given", ["http://am:9093", "http://am:9093/", "http://am:9093/api/v2/alerts"])
-    def test_the_path_may_be_left_out(self, given: str) -> None:
+    def test_api_path_is_optional(self, given: str) -> None:
         assert compose(ReceiverType.ALERTMANAGER, message(FAILED), Secrets(given)).url == "http://am:9093/api/v2/alerts"
 
 
@@ -248,27 +248,27 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize(("kind", "status", "text", "outcome"), ANSWERS)
-def test_what_an_answer_means(kind: ReceiverType, status: int, text: str, outcome: Outcome) -> None:
+def test_response_is_classified(kind: ReceiverType, status: int, text: str, outcome: Outcome) -> None:
     verdict = FORMATS[kind].check_response(Response(status=status, body=text))
     assert verdict.outcome is outcome and bool(verdict.error) is (outcome is not Outcome.SENT)
 
 
 class TestWords:
-    @pytest.mark.parametrize("words", [ENGLISH, CHINESE], ids=["en", "zh"])
-    def test_every_kind_has_its_words(self, words: Locale) -> None:
-        assert set(words.headlines) == set(AlertKind) == {*words.actions, AlertKind.COMPLETE}
+    @pytest.mark.parametrize("locale", [ENGLISH, CHINESE], ids=["en", "zh"])
+    def test_every_alert_kind_has_templates(self, locale: Locale) -> None:
+        assert set(locale.headlines) == set(AlertKind) == {*locale.actions, AlertKind.COMPLETE}
         for kind in AlertKind:
-            text = render_alert(replace(RESTARTING, kind=kind, checkpoint_step=1, seconds=1), words)
+            text = render_alert(replace(RESTARTING, kind=kind, checkpoint_step=1, seconds=1), locale)
             assert "{" not in f"{text.headline}{text.lines}" and text.next is not None
 
     def test_every_reason_has_its_meaning_in_chinese(self) -> None:
-        """Whoever adds a reason writes both."""
+        """A new status reason needs both an English and a Chinese description."""
         assert set(CHINESE.meanings) == set(Reason)
 
-    def test_what_comes_before_a_command_is_in_chinese_too(self) -> None:
+    def test_every_prerequisite_is_translated(self) -> None:
         assert set(CHINESE.prerequisites) == {reason for reason, step in REMEDIATIONS.items() if step.prerequisite}
 
-    def test_there_is_always_a_command(self) -> None:
+    def test_every_alert_suggests_a_command(self) -> None:
         for alert in (RESTARTING, RECOVERED, FAILED, WAITING, FRESH):
             text = render_alert(alert, ENGLISH)
             assert text.next is not None and text.next[2].startswith("kubectl ") and "-n team" in text.next[2]
@@ -277,14 +277,14 @@ class TestWords:
         ("seconds", "text"),
         [(0, "0 s"), (59, "59 s"), (60, "1 min"), (185, "3 min 5 s"), (7800, "2 h 10 min"), (90000, "1 d 1 h")],
     )
-    def test_spans(self, seconds: int, text: str) -> None:
+    def test_duration_uses_at_most_two_units(self, seconds: int, text: str) -> None:
         assert format_duration(seconds) == text
 
 
 class TestSecrecy:
     URL = "https://user:pa55word@qyapi.example.com:8443/cgi-bin/hook/s3cr3tpath?key=0a1b2c3d-4e5f%2Bx&v=1#frag-ment"
 
-    def test_nothing_but_the_host_is_left(self) -> None:
+    def test_only_the_host_is_left_unmasked(self) -> None:
         secrets = Secrets(self.URL, "SECk")
         quoted = (
             "key 0a1b2c3d-4e5f+x, 0a1b2c3d-4e5f%2Bx at qyapi.example.com/cgi-bin/hook/s3cr3tpath (SECk), no s3cr3tpath"
@@ -299,7 +299,7 @@ class TestSecrecy:
         assert "0a1b2c3d" not in repr(compose(ReceiverType.DINGTALK, message(FAILED), secrets))
 
     @pytest.mark.parametrize(
-        "spelled",
+        "encoded",
         [
             "Rb8tU+zq3Lw/K91x=",
             "Rb8tU%2bzq3Lw%2FK91x%3d",
@@ -309,13 +309,13 @@ class TestSecrecy:
             "Rb8tU&#43;zq3Lw&#x2F;K91x&#61;",
         ],
     )
-    def test_however_a_server_spells_it(self, spelled: str) -> None:
+    def test_encoded_secrets_are_masked(self, encoded: str) -> None:
         for written in ("Rb8tU%2bzq3Lw%2fK91x%3d", "Rb8tU+zq3Lw/K91x="):
             secrets = Secrets(f"https://chat.example/hook?token={written}")
-            assert redact(f"Cannot POST /?token={spelled}.", secrets) == "Cannot POST /?***."
+            assert redact(f"Cannot POST /?token={encoded}.", secrets) == "Cannot POST /?***."
 
-    def test_an_answer_can_not_choose_how_long_it_takes(self) -> None:
-        """It would hold up the whole operator."""
+    def test_hostile_response_does_not_cause_backtracking(self) -> None:
+        """Slow redaction would block the operator's event loop."""
         path = "/workflows/0a1b-2c3d.4e5f/triggers/manual/paths/invoke?sp=%2Ftriggers%2Fmanual%2Frun&sv=1.0&sig="
         secrets = Secrets(f"https://prod-1.logic.example{path}Rb8tU-zq3Lw_K91x.")
         began = time.monotonic()
@@ -326,9 +326,9 @@ class TestSecrecy:
     @pytest.mark.parametrize(
         "url", ["", "qyapi.example.com/x", "ftp://x/y", "https:///path", "https://a b/c", "https://[x", "https://h:x/p"]
     )
-    def test_a_url_that_is_none_is_said_without_it(self, url: str) -> None:
+    def test_invalid_url_is_reported_without_quoting_it(self, url: str) -> None:
         sentence = validate_secrets(Secrets(url))
         assert "Secret" in sentence and (not url or url not in sentence)
 
-    def test_a_good_one(self) -> None:
+    def test_valid_urls_are_accepted(self) -> None:
         assert validate_secrets(Secrets(self.URL)) == "" and validate_secrets(Secrets("http://127.0.0.1:9093")) == ""

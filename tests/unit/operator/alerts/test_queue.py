@@ -1,4 +1,4 @@
-"""When a receiver is told: merging, spacing, patience, retries, bounds. Time is a number."""
+"""Tests for the alert queue's batching, rate limit, delays, retries and size limit."""
 
 from dataclasses import replace
 
@@ -21,11 +21,11 @@ def attempts(batch: Batch) -> list[int]:
     return [alert.attempt for alert in batch.alerts]
 
 
-def test_an_empty_mailbox_is_never_due() -> None:
+def test_empty_queue_is_never_due() -> None:
     assert AlertQueue().due_in(1e9) is None
 
 
-def test_what_follows_at_once_comes_in_one_message() -> None:
+def test_alerts_within_one_window_share_a_message() -> None:
     box = AlertQueue()
     box.put(RESTARTING, 100.0)
     box.put(RECOVERED, 103.0)
@@ -36,8 +36,8 @@ def test_what_follows_at_once_comes_in_one_message() -> None:
     assert box.due_in(105.0) is None
 
 
-def test_never_more_than_the_robots_take() -> None:
-    """WeCom and DingTalk: 20 a minute."""
+def test_message_rate_stays_below_chat_limits() -> None:
+    """WeCom and DingTalk accept at most 20 messages per minute."""
     box, now, sent = AlertQueue(), 0.0, []
     while now < 600.0:
         box.put(RESTARTING, now)
@@ -47,24 +47,24 @@ def test_never_more_than_the_robots_take() -> None:
         now += 0.25
     for begin in sent:
         assert sum(begin <= moment < begin + 60.0 for moment in sent) <= 20
-    assert len(sent) > 100, "and they are sent"
+    assert len(sent) > 100, "messages are still delivered"
 
 
 class TestPatience:
-    def test_a_wait_that_passes_is_never_told(self) -> None:
+    def test_short_wait_is_not_reported(self) -> None:
         box = AlertQueue()
         box.put(WAITING, 0.0)
         assert box.due_in(0.0) == WAITING_DELAY_SECONDS
         box.withdraw(WAITING.job_uid)
         assert box.due_in(WAITING_DELAY_SECONDS) is None and box.dropped == 0
 
-    def test_a_wait_that_lasts_is(self) -> None:
+    def test_long_wait_is_reported(self) -> None:
         box = AlertQueue()
         box.put(WAITING, 0.0)
         box.withdraw("another job")
         assert box.due_in(WAITING_DELAY_SECONDS) == 0.0 and box.take(WAITING_DELAY_SECONDS).alerts == (WAITING,)
 
-    def test_other_messages_do_not_take_it_along(self) -> None:
+    def test_other_alerts_do_not_shorten_the_delay(self) -> None:
         box = AlertQueue()
         box.put(WAITING, 0.0)
         box.put(RESTARTING, 1.0)
@@ -72,21 +72,21 @@ class TestPatience:
         box.withdraw(WAITING.job_uid)
         assert box.due_in(99.0) is None
 
-    def test_its_end_is_told_where_it_was(self) -> None:
+    def test_resolution_is_sent_only_if_the_alert_was_sent(self) -> None:
         over = replace(WAITING, resolved=True)
         box = AlertQueue()
         box.put(WAITING, 0.0)
         box.put(over, 30.0)
-        assert box.due_in(99.0) is None, "nobody has heard of it"
+        assert box.due_in(99.0) is None, "the firing alert was never sent"
         box.put(WAITING, 100.0)
         assert box.take(100.0 + WAITING_DELAY_SECONDS).alerts == (WAITING,)
         box.mark_sent(Batch((Entry(WAITING, 0.0, 0.0),), 0), 161.0)
-        box.put(WAITING, 290.0)  # for another reason
+        box.put(WAITING, 290.0)  # The job is blocked again before the first alert is resolved.
         box.put(over, 300.0)
         assert box.take(300.0 + WINDOW_SECONDS).alerts == (over,)
 
-    def test_a_wait_that_begins_again_at_once_has_not_ended(self) -> None:
-        """As of pods that their node refuses, one after the other."""
+    def test_flapping_wait_is_not_resolved(self) -> None:
+        """The Waiting state flaps when a node rejects one pod after another."""
         over, other = replace(WAITING, resolved=True), replace(WAITING, reason="ImageUnavailable")
         box = AlertQueue()
         box.put(WAITING, 0.0)
@@ -100,23 +100,23 @@ class TestPatience:
         box.put(other, 1001.0)
         assert box.take(1001.0 + WAITING_DELAY_SECONDS).alerts == (other,)
 
-    def test_of_changing_reasons_the_last_is_told_and_as_early(self) -> None:
-        """A store that is away, refuses, and is away again."""
-        box, told = AlertQueue(), []
+    def test_changing_reason_does_not_restart_the_delay(self) -> None:
+        """The checkpoint store alternates between being unreachable and rejecting requests."""
+        box, delivered = AlertQueue(), []
         for now in range(0, 3600, 20):
             box.put(replace(WAITING, reason=("WaitingForStore", "StoreRefused")[now // 20 % 2]), now)
             if box.due_in(now) == 0.0:
                 batch = box.take(now)
                 box.mark_sent(batch, now)
-                told += [(now, alert.reason) for alert in batch.alerts]
-        assert told == [(60, "StoreRefused")]
+                delivered += [(now, alert.reason) for alert in batch.alerts]
+        assert delivered == [(60, "StoreRefused")]
 
-    def test_it_is_told_when_nobody_could_later(self) -> None:
+    def test_delayed_alert_is_flushed_at_shutdown(self) -> None:
         box = AlertQueue()
         box.put(WAITING, 0.0)
         assert box.take(1.0).alerts == () and box.take(1.0, last=True).alerts == (WAITING,)
 
-    def test_what_is_no_wait_is_not_withdrawn(self) -> None:
+    def test_only_waiting_alerts_are_withdrawn(self) -> None:
         box = AlertQueue()
         box.put(FAILED, 0.0)
         box.withdraw(FAILED.job_uid)
@@ -140,7 +140,7 @@ class TestFailures:
         box.mark_failed(box.take(now), now)
         assert box.due_in(now) == BACKOFF_SECONDS[0]
 
-    def test_what_failed_is_told_with_what_came_meanwhile(self) -> None:
+    def test_failed_batch_is_retried_with_newer_alerts(self) -> None:
         box = AlertQueue()
         box.put(RESTARTING, 0.0)
         batch = box.take(5.0)
@@ -148,14 +148,14 @@ class TestFailures:
         box.mark_failed(batch, 7.0)
         assert box.take(20.0).alerts == (RESTARTING, RECOVERED)
 
-    def test_the_server_may_ask_for_more_time_but_not_for_ever(self) -> None:
+    def test_retry_after_is_honored_up_to_a_limit(self) -> None:
         for asked, given in ((90.0, 90.0), (1.0, 5.0), (1e9, MAX_AGE_SECONDS)):
             box = AlertQueue()
             box.put(RESTARTING, 0.0)
             box.mark_failed(box.take(5.0), 5.0, asked)
             assert box.due_in(5.0) == given
 
-    def test_what_is_refused_is_dropped_and_said(self) -> None:
+    def test_rejected_alerts_are_dropped_and_counted(self) -> None:
         box = AlertQueue()
         box.put(RESTARTING, 0.0)
         box.mark_rejected(box.take(5.0), 5.0)
@@ -166,21 +166,21 @@ class TestFailures:
         assert batch.dropped == 1
         box.mark_failed(batch, 11.0)
         again = box.take(21.0)
-        assert again.dropped == 1, "it is said until it was heard"
+        assert again.dropped == 1, "the count is repeated until it is delivered"
         box.mark_sent(again, 21.0)
         box.put(RECOVERED, 30.0)
         assert box.take(35.0).dropped == 0
 
 
 class TestBounds:
-    def test_the_oldest_make_room(self) -> None:
+    def test_full_queue_drops_the_oldest_alerts(self) -> None:
         box = AlertQueue()
         for number in range(MAX_QUEUED_ALERTS + 30):
             box.put(replace(RESTARTING, attempt=number), 0.0)
         batch = box.take(5.0)
         assert attempts(batch) == list(range(30, MAX_QUEUED_ALERTS + 30)) and batch.dropped == box.dropped == 30
 
-    def test_also_when_a_message_comes_back(self) -> None:
+    def test_size_limit_applies_to_requeued_batches(self) -> None:
         box = AlertQueue()
         for number in range(MAX_QUEUED_ALERTS):
             box.put(replace(RESTARTING, attempt=number), 0.0)
@@ -194,12 +194,12 @@ class TestBounds:
             and again.dropped == MAX_QUEUED_ALERTS
         )
 
-    @pytest.mark.parametrize(("age", "told"), [(MAX_AGE_SECONDS, 1), (MAX_AGE_SECONDS + 1, 0)])
-    def test_what_is_old_is_dropped(self, age: float, told: int) -> None:
+    @pytest.mark.parametrize(("age", "delivered"), [(MAX_AGE_SECONDS, 1), (MAX_AGE_SECONDS + 1, 0)])
+    def test_expired_alerts_are_dropped(self, age: float, delivered: int) -> None:
         box = AlertQueue()
         box.put(RESTARTING, 0.0)
         batch = box.take(age)
-        assert len(batch.entries) == told and box.dropped == 1 - told
+        assert len(batch.entries) == delivered and box.dropped == 1 - delivered
 
 
 class TestFairness:

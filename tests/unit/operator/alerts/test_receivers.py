@@ -1,4 +1,4 @@
-"""The list of alert receivers that the chart gives to the operator."""
+"""Tests for parsing the alert receivers that the chart passes to the operator."""
 
 import json
 from typing import Any
@@ -8,7 +8,7 @@ import pytest
 from ciuic_operator.core.receivers import Receiver, ReceiverType, receivers
 
 
-def test_the_chart_writes_a_list() -> None:
+def test_receiver_list_is_parsed() -> None:
     text = json.dumps([{"name": "oncall", "type": "wecom", "language": "zh"}, {"name": "am", "type": "alertmanager"}])
     assert receivers(text) == (
         Receiver(name="oncall", type=ReceiverType.WECOM, language="zh"),
@@ -17,7 +17,7 @@ def test_the_chart_writes_a_list() -> None:
 
 
 @pytest.mark.parametrize(
-    ("entry", "sentence"),
+    ("entry", "error"),
     [
         ({"name": "../x", "type": "slack"}, "name '../x' is not made of lower-case"),
         ({"name": "x" * 41, "type": "slack"}, "is not made of lower-case"),
@@ -28,13 +28,13 @@ def test_the_chart_writes_a_list() -> None:
         ({"name": "x", "type": "slack", "namespaces": ["Team A"]}, "namespaces of x contains 'Team A'"),
     ],
 )
-def test_a_mistake_is_named(entry: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ValueError, match=sentence):
+def test_invalid_receiver_error_names_the_value(entry: dict[str, Any], error: str) -> None:
+    with pytest.raises(ValueError, match=error):
         receivers(json.dumps([entry]))
 
 
 @pytest.mark.parametrize("text", ["{}", '["x"]', "no", '[{"name":"a","type":"slack"},{"name":"a","type":"slack"}]'])
-def test_what_is_no_list_of_different_receivers(text: str) -> None:
+def test_malformed_list_or_duplicate_name_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         receivers(text)
 

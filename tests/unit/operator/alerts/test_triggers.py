@@ -1,4 +1,4 @@
-"""What is told when: statuses that the planner makes of worlds, one after the other."""
+"""Tests for the alerts raised by the status changes that the planner produces."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -63,12 +63,12 @@ LEDGER = (
 
 
 def told(before: World, after: JobStatus | None = None) -> list[Alert]:
-    """Of what the planner makes of a world, or of a given status after it: what people hear."""
+    """Return the alerts that chat receivers get for the change to `after`, or to the planner's next status."""
     return [alert for alert in noted(before, after) if not alert.quiet]
 
 
 def noted(before: World, after: JobStatus | None = None) -> list[Alert]:
-    """And what only ends an alert."""
+    """Return all alerts for a status change, including resolutions that only Alertmanager gets."""
     persisted = planner.plan(before).status if after is None else after
     return list(detect_alerts(replace(before.job, status=persisted), before.job.status, NOW))
 
@@ -83,12 +83,12 @@ def of(
     return world(job(persisted, **fields), pods, reports)
 
 
-def test_a_job_that_is_well_tells_nothing() -> None:
+def test_healthy_job_raises_no_alerts() -> None:
     assert told(of(status(), reports={0: trains(0), 1: trains(1)})) == []
     assert told(world(job())) == [], "creating pods"
 
 
-def test_a_restart_names_failure_and_place() -> None:
+def test_restart_alert_has_reason_and_location() -> None:
     (alert,) = told(of(status(highest_step=17), reports={0: trains(0), 1: KILLED}))
     assert kinds([alert]) == [("Restarting", False)] and alert.severity is Severity.WARNING
     assert (alert.reason, alert.slot, alert.rank, alert.node) == ("RankKilled", 1, 1, "node1")
@@ -112,27 +112,27 @@ def recovering(**fields: Any) -> JobStatus:
     return status(**(base | fields))
 
 
-def test_a_recovery_says_how_long_it_took_and_what_it_cost() -> None:
+def test_recovery_alert_has_duration_and_lost_steps() -> None:
     (alert,) = told(of(recovering(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)}))
     assert kinds([alert]) == [("Recovered", False)] and alert.severity is Severity.INFO
     assert (alert.seconds, alert.step, alert.checkpoint_step, alert.lost_steps) == (8, 17, 10, 7)
     assert (alert.reason, alert.slot) == ("RankKilled", 1)
 
 
-def test_a_restart_ends_with_its_recovery_or_with_the_job() -> None:
+def test_restart_alert_resolves_on_recovery_or_job_failure() -> None:
     trains_again = of(recovering(), reports={0: trains(0, 2, step=11), 1: trains(1, 2, step=11)})
     assert kinds(noted(trains_again)) == [("Recovered", False), ("Restarting", True)]
     over = recovering(state=State.FAILED, reason="DeadlineExceeded", completion_time="2026-11-30T12:00:00Z")
     assert kinds(noted(trains_again, over)) == [("Restarting", True), ("Failed", False)]
 
 
-def test_a_recovery_is_told_once() -> None:
+def test_recovery_is_reported_once() -> None:
     reports = {0: trains(0, 2, step=11), 1: trains(1, 2, step=11)}
     after = planner.plan(of(recovering(), reports=reports)).status
     assert told(of(after, reports={0: trains(0, 2, step=12), 1: trains(1, 2, step=12)})) == []
 
 
-def test_a_recovery_that_failed_itself_is_part_of_what_it_cost() -> None:
+def test_recovery_cost_includes_failed_recoveries() -> None:
     """The next attempt died before its first step, ten minutes later."""
     first = LEDGER[0].model_copy(update={"step": 1000, "attempt": 1, "failed_at": "2026-11-30T11:50:00.000Z"})
     second = first.model_copy(update={"step": 500, "attempt": 2, "failed_at": "2026-11-30T11:59:55.000Z"})
@@ -148,13 +148,13 @@ def test_a_recovery_that_failed_itself_is_part_of_what_it_cost() -> None:
     assert (kinds([alert]), alert.lost_steps, alert.seconds) == ([("Recovered", False)], 500, 600)
 
 
-def test_starting_at_zero_again_is_told_with_its_cost() -> None:
+def test_restart_from_step_zero_reports_lost_steps() -> None:
     before = restarting(2, 1, failure_history=LEDGER, highest_step=17)
     (alert,) = told(of(before, reports={0: quiet(0, 2), 1: quiet(1, 2)}))
     assert kinds([alert]) == [("NoCheckpointYet", False)] and alert.lost_steps == 17
 
 
-def test_the_steps_of_a_script_are_its_own_affair() -> None:
+def test_custom_script_alerts_have_no_steps() -> None:
     script = job(status(), command=["python", "x.py"])
     killed = ended(1, -9)
     (alert,) = told(world(script, PODS, {0: trains(0), 1: killed}))
@@ -172,7 +172,7 @@ def test_without_watchdog_a_failure_ends_the_job() -> None:
     assert (alert.reason, alert.rank, alert.seconds, alert.lost_steps) == ("WatchdogOff", 1, 300, 7)
 
 
-def test_a_job_that_fails_for_another_reason_does_not_name_an_old_place() -> None:
+def test_failed_alert_omits_location_of_earlier_failure() -> None:
     policy = {"activeDeadlineSeconds": 60}
     before = of(
         recovering(state=State.RUNNING, reason="Training"), reports={0: trains(0, 2), 1: trains(1, 2)}, runPolicy=policy
@@ -181,13 +181,13 @@ def test_a_job_that_fails_for_another_reason_does_not_name_an_old_place() -> Non
     assert (alert.reason, alert.slot, alert.node) == ("DeadlineExceeded", None, None)
 
 
-def test_what_lost_checkpoints_cost_is_not_reckoned_from_them() -> None:
+def test_lost_steps_are_unknown_when_checkpoints_are_lost() -> None:
     gone = restarting(last_committed=committed(4990), highest_step=5000)
     (alert,) = told(of(gone, reports={0: quiet(0, 2, run=run_state(2, manifests=())), 1: quiet(1, 2)}))
     assert (alert.reason, alert.step, alert.lost_steps) == ("CheckpointsLost", 5000, None)
 
 
-def test_the_end() -> None:
+def test_completion_is_reported_once() -> None:
     done = {slot: ended(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
     before = status(highest_step=100, last_committed=committed(100))
     (alert,) = told(of(before, reports=done))
@@ -205,23 +205,23 @@ def test_the_end() -> None:
         ({"phase": "Running", "restarts": 3}, "PodFailed"),
     ],
 )
-def test_a_job_that_waits_for_somebody(fields: dict[str, Any], reason: str) -> None:
+def test_blocked_job_raises_waiting_alert(fields: dict[str, Any], reason: str) -> None:
     before = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
     waiting = of(before, (pod(0), pod(1, **fields)))
     (alert,) = told(waiting)
     assert kinds([alert]) == [("Waiting", False)] and alert.reason == reason
     after = planner.plan(waiting).status
-    assert is_waiting(after) and told(of(after, (pod(0), pod(1, **fields)))) == [], "the same wait is told once"
+    assert is_waiting(after) and told(of(after, (pod(0), pod(1, **fields)))) == [], "the alert is not repeated"
     assert not is_waiting(before)
 
 
-def test_a_pod_that_failed_and_is_made_anew_is_a_restart_not_a_wait() -> None:
+def test_replaced_pod_raises_restarting_instead_of_waiting() -> None:
     alerts = told(of(status(), (pod(0), pod(1, phase="Failed")), {0: trains(0)}))
     assert kinds(alerts) == [("Restarting", False)] and alerts[0].reason == "PodFailed"
 
 
-def test_after_a_restart_for_a_broken_gpu_the_wait_for_another_is_told_and_its_end() -> None:
-    """Both have the same reason."""
+def test_waiting_for_healthy_gpu_is_reported_after_restart() -> None:
+    """The restart and the subsequent wait both have the reason GpuFault."""
 
     def checked(persisted: JobStatus, *faults: GpuFault) -> World:
         return of(persisted, reports={0: quiet(0, 2), 1: quiet(1, 2, gpu_faults=faults)})
@@ -232,10 +232,10 @@ def test_after_a_restart_for_a_broken_gpu_the_wait_for_another_is_told_and_its_e
     waiting = checked(restarts, GpuFault(gpu=3, recovery=1))
     assert kinds(told(waiting)) == [("Waiting", False), ("GpuFault", False)]
     assert ("Waiting", True) in kinds(told(checked(planner.plan(waiting).status)))
-    assert ("Waiting", True) not in kinds(told(checked(restarts))), "nobody was told that it waits"
+    assert ("Waiting", True) not in kinds(told(checked(restarts))), "no Waiting alert was firing"
 
 
-def test_uploads_that_fail_and_succeed_again() -> None:
+def test_upload_failure_fires_and_resolves() -> None:
     stale = UploadState(failing_seconds=90, message="503 SlowDown")
     before = of(
         status(highest_step=17, last_committed=committed(10)), reports={0: trains(0, upload=stale), 1: trains(1)}
@@ -244,13 +244,13 @@ def test_uploads_that_fail_and_succeed_again() -> None:
     assert kinds([alert]) == [("CheckpointStale", False)] and "503 SlowDown" in alert.message and alert.lost_steps == 7
     after = planner.plan(before).status
     ends = told(of(after, (), runPolicy={"suspend": True}))
-    assert ends == [], "where no pod is left, nobody has seen an upload succeed"
+    assert ends == [], "removing the pods does not prove that uploads work"
     alerts = told(of(after, reports={0: trains(0), 1: trains(1)}))
     assert kinds(alerts) == [("CheckpointStale", True)] and alerts[0].severity is Severity.INFO
 
 
-def test_a_checkpoint_that_can_not_be_had_is_no_upload_that_fails() -> None:
-    """Nobody reads that training goes on while no rank runs."""
+def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
+    """A CheckpointStale alert would wrongly claim that training continues."""
 
     def at(seconds: float) -> World:
         waits = RestoreWait(seconds=seconds, message="checkpoint 10.a1 is waited for: buffers are being read")
@@ -267,8 +267,8 @@ def test_a_checkpoint_that_can_not_be_had_is_no_upload_that_fails() -> None:
     assert planner.plan(of(after, reports={0: trains(0, 2), 1: trains(1, 2)})).reason is Reason.TRAINING
 
 
-def test_uploads_that_are_slower_than_the_training() -> None:
-    """Checkpoints are due at 100 and 200; at 200 nothing but that of step 0 is there."""
+def test_uploads_slower_than_checkpoint_interval_raise_alert() -> None:
+    """Checkpoints are due at steps 100 and 200, and neither has been uploaded by step 200."""
 
     def at(step: int, waiting_seconds: float) -> list[tuple[str, bool]]:
         before = status(highest_step=step, step=step)
@@ -279,8 +279,8 @@ def test_uploads_that_are_slower_than_the_training() -> None:
     assert at(200, 90.0) == [("CheckpointStale", False)]
 
 
-def test_uploads_that_stay_slow_are_told_once() -> None:
-    """Each checkpoint that comes late is no sign that the next will not."""
+def test_persistently_slow_uploads_are_reported_once() -> None:
+    """A checkpoint that arrives late does not resolve the alert for slow uploads."""
 
     def at(persisted: JobStatus, committed_step: int, waiting_seconds: float, steps_per_second: float = 1.0) -> World:
         upload = UploadState(committed=checkpoint(committed_step), pending=1, waiting_seconds=waiting_seconds)
@@ -295,7 +295,7 @@ def test_uploads_that_stay_slow_are_told_once() -> None:
     assert kinds(told(at(planner.plan(slow).status, 700, 1.0, 100.0))) == [("CheckpointStale", True)], "2 s behind"
 
 
-def test_what_a_job_has_gone_back_behind_is_no_step_of_its_own() -> None:
+def test_alert_step_excludes_rolled_back_steps() -> None:
     account = Goodput(
         since="2026-11-30T09:00:00Z",
         attempt=2,
@@ -307,7 +307,7 @@ def test_what_a_job_has_gone_back_behind_is_no_step_of_its_own() -> None:
     assert (alert.step, alert.lost_steps) == (3013, 13)
 
 
-def test_slow_uploads_that_turn_out_to_fail_are_told_with_the_reason() -> None:
+def test_change_from_slow_to_failing_uploads_is_reported() -> None:
     def uploads(persisted: JobStatus, **fields: Any) -> World:
         upload = UploadState(pending=1, **fields)
         return of(persisted, reports={slot: trains(slot, step=900, upload=upload) for slot in (0, 1)})
@@ -325,7 +325,7 @@ def test_slow_uploads_that_turn_out_to_fail_are_told_with_the_reason() -> None:
     assert told(uploads(after, waiting_seconds=500.0)) == [], "still stale"
 
 
-def test_a_spare_has_time_for_an_autoscaler() -> None:
+def test_unschedulable_spare_is_reported_after_a_minute() -> None:
     def at(age_seconds: int) -> list[tuple[str, bool]]:
         made = NOW - timedelta(seconds=age_seconds)
         spare = pod(SPARE, 9, phase="Pending", node=None, unschedulable="0/2 nodes are available", created_at=made)
@@ -339,18 +339,20 @@ def hung(seconds: float = 700) -> dict[int, Report]:
     return {rank.rank: report(rank.rank, 1, AgentState.RUNNING, ranks=(rank,)) for rank in stands}
 
 
-def test_a_standstill_and_its_end() -> None:
+def test_stall_fires_and_resolves() -> None:
     asks = of(status(highest_step=17), reports=hung())
-    assert not told(asks), "who holds them up is not known yet"
+    assert not told(asks), "diagnostics are still being collected"
     before = replace(of(planner.plan(asks).status, reports=hung(711)), now=NOW + timedelta(seconds=11))
     (alert,) = told(before)
     assert kinds([alert]) == [("Stalled", False)] and "no rank has moved" in alert.message
     after = planner.plan(before).status
     assert kinds(told(of(after, reports={0: trains(0), 1: trains(1)}))) == [("Stalled", True)]
-    assert kinds(told(of(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], "they do not move"
+    assert kinds(told(of(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], (
+        "a restart does not resolve it"
+    )
 
 
-def test_a_standstill_that_nothing_will_end_is_told_once_that_is_settled_with_the_place_of_its_evidence() -> None:
+def test_hang_without_watchdog_is_reported_once_with_diagnostics() -> None:
     def stands(persisted: JobStatus, seconds: float, *places: str) -> World:
         kept = [
             Diagnostics(attempt=1, request_id=1, stacks=(Stack(rank=slot, frames=("x.py:3 loop",)),), uri=place)
@@ -378,7 +380,7 @@ def test_a_standstill_that_nothing_will_end_is_told_once_that_is_settled_with_th
     assert told(stands(after.status, 10005)) == []
 
 
-def test_a_standstill_that_is_restarted_is_a_restart() -> None:
+def test_hang_restart_raises_only_restarting() -> None:
     stalled = planner.plan(of(status(highest_step=17), reports=hung())).status
     later = replace(of(stalled, reports=hung(9999)), now=NOW + timedelta(seconds=60))
     alerts = told(later)
@@ -386,7 +388,7 @@ def test_a_standstill_that_is_restarted_is_a_restart() -> None:
 
 
 def printed(persisted: JobStatus, *lines: tuple[LogObservation, ...]) -> World:
-    """By slot, what two rules look for."""
+    """Build a world with two Notify log rules and the given matches for each slot."""
     rules = [{"name": name, "pattern": "x", "action": "Notify"} for name in ("slow-disk", "loss-nan")]
     found = of(persisted, reports={slot: trains(slot, log=log) for slot, log in enumerate(lines)})
     return replace(found, job=replace(found.job, spec=spec(watchdog={"logRules": rules})))
@@ -404,7 +406,7 @@ def line(name: str, text: str, rank: int = 0, seconds_ago: float = 1.0) -> LogOb
     )
 
 
-def test_what_a_log_rule_tells_is_told_once() -> None:
+def test_each_log_rule_is_reported_once() -> None:
     slow = line("slow-disk", "read took 40 s")
     before = printed(status(highest_step=17), (slow,), ())
     (alert,) = told(before)
@@ -415,13 +417,15 @@ def test_what_a_log_rule_tells_is_told_once() -> None:
 
     both = printed(after, (slow,), (line("loss-nan", "loss is nan", rank=1),))
     (alert,) = told(both)
-    assert "loss-nan looks for: loss is nan" in alert.message and alert.slot is None, "the first is of another slot"
+    assert "loss-nan looks for: loss is nan" in alert.message and alert.slot is None, "the old location is omitted"
     after = planner.plan(both).status
-    assert told(printed(after, (), (line("loss-nan", "loss is nan", rank=1),))) == [], "one less is no news"
+    assert told(printed(after, (), (line("loss-nan", "loss is nan", rank=1),))) == [], (
+        "a removed finding raises no alert"
+    )
 
 
-def test_ranks_that_print_the_same_at_once_are_told_once() -> None:
-    """Their times differ by less than reports do."""
+def test_simultaneous_matches_on_two_ranks_are_reported_once() -> None:
+    """Jitter between agent reports can change which rank appears to have matched first."""
 
     def nan(first: float, second: float, persisted: JobStatus) -> World:
         lines = (line("loss-nan", "loss is nan", rank, ago) for rank, ago in enumerate((first, second)))
@@ -433,7 +437,7 @@ def test_ranks_that_print_the_same_at_once_are_told_once() -> None:
     assert told(nan(6.1, 6.0, planner.plan(before).status)) == []
 
 
-def test_a_second_gpu_is_told_and_an_operator_that_starts_repeats_neither() -> None:
+def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() -> None:
     worn, lost = (GpuFault(gpu=3, recovery=4),), (GpuFault(gpu=0, xid=79),)
     first = planner.plan(of(status(highest_step=17), reports={0: trains(0, gpu_faults=worn), 1: trains(1)})).status
     reports = {0: trains(0, gpu_faults=worn), 1: trains(1, gpu_faults=lost)}
@@ -444,8 +448,8 @@ def test_a_second_gpu_is_told_and_an_operator_that_starts_repeats_neither() -> N
     assert told(hears_one) == [] and told(of(planner.plan(hears_one).status, reports=reports)) == []
 
 
-def test_the_place_of_a_gpu_and_of_a_slow_rank() -> None:
-    """The next command needs it."""
+def test_gpu_fault_and_straggler_alerts_have_a_location() -> None:
+    """The command suggested in these alerts needs the node name."""
     slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     broken = trains(1, gpu_faults=(GpuFault(gpu=3, xid=95),))
     alerts = told(of(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: broken}))
@@ -453,7 +457,7 @@ def test_the_place_of_a_gpu_and_of_a_slow_rank() -> None:
     assert places == {"GpuFault": (1, None, "node1"), "SlowRank": (1, 1, "node1")}
 
 
-def test_a_slow_rank_that_is_restarted_does_not_work_like_the_others_yet() -> None:
+def test_restart_resolves_straggler_alert_quietly() -> None:
     slow = SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True)
     before = planner.plan(of(status(highest_step=17, slow_rank=slow), reports={0: trains(0), 1: trains(1)})).status
     now, heard = planner.plan(of(before, reports={0: KILLED, 1: trains(1)})).status, []
@@ -465,12 +469,12 @@ def test_a_slow_rank_that_is_restarted_does_not_work_like_the_others_yet() -> No
 
 
 def unheard(persisted: JobStatus, attempt: int = 1) -> World:
-    """Slot 1, for longer than a minute."""
+    """Build a world in which the agent in slot 1 has sent no heartbeat for over a minute."""
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
     return silent(of(persisted, pods, {slot: trains(slot, attempt) for slot in (0, 1)}), 1, 61.0)
 
 
-def test_a_pod_that_nobody_hears_and_its_return() -> None:
+def test_unreachable_agent_fires_and_resolves() -> None:
     before = unheard(status(highest_step=17))
     (alert,) = told(before)
     assert kinds([alert]) == [("AgentUnreachable", False)] and (alert.slot, alert.node) == (1, "node1")
@@ -481,7 +485,7 @@ def test_a_pod_that_nobody_hears_and_its_return() -> None:
     assert kinds(told(of(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], "another attempt"
 
 
-def test_pods_that_do_not_reach_each_other() -> None:
+def test_network_partition_fires_and_resolves() -> None:
     def asked_in_vain(persisted: JobStatus, seconds: float) -> World:
         first = trains(0, peers=(PeerHealth(incarnation=1, unreachable_seconds=seconds),))
         second = trains(1, peers=(PeerHealth(incarnation=0, unreachable_seconds=seconds),))
@@ -494,7 +498,7 @@ def test_pods_that_do_not_reach_each_other() -> None:
     assert kinds(told(asked_in_vain(after, 0.5))) == [("NetworkPartition", True)]
 
 
-def test_what_ends_with_the_job_was_not_put_right() -> None:
+def test_completion_and_suspension_resolve_alerts_quietly() -> None:
     short = ("has 1 MiB of memory left",)
     before = of(status(highest_step=17), reports={0: trains(0, resource_pressure=short), 1: trains(1)})
     assert kinds(told(before)) == [("ResourcePressure", False)]
@@ -509,7 +513,7 @@ def test_what_ends_with_the_job_was_not_put_right() -> None:
 
 
 @pytest.mark.parametrize(
-    ("persisted", "policy", "standing"),
+    ("persisted", "policy", "open_kinds"),
     [
         (status(), {}, []),
         (status(conditions=(STALE,)), {}, ["CheckpointStale"]),
@@ -518,21 +522,19 @@ def test_what_ends_with_the_job_was_not_put_right() -> None:
         (status(State.FAILED, reason="WatchdogOff"), {"ttlSecondsAfterFinished": 0}, []),
     ],
 )
-def test_a_deleted_job_leaves_nothing_standing(
-    persisted: JobStatus, policy: dict[str, int], standing: list[str]
-) -> None:
+def test_job_deletion_resolves_open_alerts(persisted: JobStatus, policy: dict[str, int], open_kinds: list[str]) -> None:
     ends = list(resolve_open_alerts(job(persisted, runPolicy=policy), NOW))
-    assert [str(alert.kind) for alert in ends] == standing
+    assert [str(alert.kind) for alert in ends] == open_kinds
     assert all(alert.resolved and alert.quiet for alert in ends)
 
 
-def test_what_was_persisted_unheard_is_told_at_once() -> None:
-    """The answer to a write got lost: two changes are seen as one."""
+def test_merged_status_changes_raise_all_alerts() -> None:
+    """If the response to a status write is lost, the dispatcher observes two changes as one."""
     healthy = of(status(highest_step=17), reports={0: trains(0), 1: KILLED})
     failing = planner.plan(healthy).status
     stale = failing.model_copy(update={"conditions": (STALE,)})
     assert kinds(told(healthy, stale)) == [("Restarting", False), ("CheckpointStale", False)]
 
 
-def test_reasons_that_need_somebody_have_a_step() -> None:
+def test_reasons_that_need_intervention_have_a_remediation() -> None:
     assert set(REMEDIATIONS) >= NEEDS_INTERVENTION and Reason.WAITING_FOR_PODS not in NEEDS_INTERVENTION

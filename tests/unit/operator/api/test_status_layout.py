@@ -1,0 +1,43 @@
+"""Tests for the grouping of status fields in the Kubernetes API."""
+
+import pytest
+from pydantic import ValidationError
+
+from ciuic_api.codegen.crd import custom_resource_definition
+from ciuic_api.status.job import CheckpointRef, Failure, JobStatus
+
+VERSION = custom_resource_definition()["spec"]["versions"][0]
+SCHEMA = VERSION["schema"]["openAPIV3Schema"]
+
+
+def test_grouped_status_matches_the_crd_and_round_trips() -> None:
+    failure = Failure(reason="Hang", message="", at="2026-11-30T12:00:00Z", diagnostics_uri="s3://bucket/a1")
+    status = JobStatus(step=7, restored=CheckpointRef(step=5, attempt=1), ranks_started=True, last_failure=failure)
+    body = status.to_json()
+    assert body["progress"]["step"] == 7
+    assert body["checkpoints"]["restored"] == {"step": 5, "attempt": 1}
+    assert body["internal"]["ranksStarted"] is True
+    assert body["lastFailure"]["diagnosticsURI"] == "s3://bucket/a1"
+    assert JobStatus.model_validate(body) == status
+
+    # The API server silently prunes fields that the CRD does not declare.
+    declared = SCHEMA["properties"]["status"]["properties"]
+    assert body.keys() <= declared.keys()
+    for name, value in body.items():
+        if isinstance(value, dict):
+            assert value.keys() <= declared[name]["properties"].keys()
+
+
+@pytest.mark.parametrize("group", [{"unknown": 1}, "text"])
+def test_invalid_group_is_rejected(group: object) -> None:
+    with pytest.raises(ValidationError):
+        JobStatus.model_validate({"internal": group})
+
+
+def test_printer_columns_refer_to_existing_status_fields() -> None:
+    for column in VERSION["additionalPrinterColumns"]:
+        if column["jsonPath"].startswith(".status."):
+            node = SCHEMA
+            for name in column["jsonPath"].split(".")[1:]:
+                node = node["properties"][name]
+            assert node["type"] == column["type"]
