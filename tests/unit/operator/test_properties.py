@@ -32,8 +32,8 @@ from ciuic_operator.pods.builder import rank_pod
 from tests.component.operator.test_parse import body
 from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
-from tests.unit.operator.alerts.samples import message
-from tests.unit.operator.alerts.test_formats import compose
+from tests.unit.operator.alerts.samples import make_message
+from tests.unit.operator.alerts.test_formats import build_request
 from tests.unit.operator.planner.test_planner import ROWS
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 from tests.unit.operator.test_manifests import PLATFORM
@@ -73,8 +73,8 @@ def reconcile_repeatedly(current: World) -> None:
         job = replace(current.job, status=status)
         for alert in detect_alerts(job, current.job.status, current.now):
             for receiver_type in FORMATS:
-                compose(receiver_type, message(alert, language="en"))
-                compose(receiver_type, message(alert, language="zh"))
+                build_request(receiver_type, make_message(alert, language="en"))
+                build_request(receiver_type, make_message(alert, language="zh"))
         current = replace(current, job=job)
 
 

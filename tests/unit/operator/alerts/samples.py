@@ -7,7 +7,7 @@ from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.alerts.model import Alert, Message
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
-NASTY = 'boom <@all> <!channel> [click](http://evil) ![](http://evil/x.png) `rm` **b** & <at user_id="all"></at>\n# head\u202e'
+HOSTILE_TEXT = 'boom <@all> <!channel> [click](http://evil) ![](http://evil/x.png) `rm` **b** & <at user_id="all"></at>\n# head\u202e'
 
 RESTARTING = Alert(
     kind=AlertKind.RESTARTING,
@@ -16,7 +16,7 @@ RESTARTING = Alert(
     job="tiny",
     at=NOW,
     reason="RankKilled",
-    message=f"rank 3 (slot 1, pod tiny-1-1, node n1) was killed by SIGKILL after step 40: {NASTY}",
+    message=f"rank 3 (slot 1, pod tiny-1-1, node n1) was killed by SIGKILL after step 40: {HOSTILE_TEXT}",
     attempt=3,
     restarts=2,
     slot=1,
@@ -42,8 +42,10 @@ FAILED = replace(
     node=None,
 )
 WAITING = replace(RESTARTING, kind=AlertKind.WAITING, reason="Unschedulable", message="0/3 nodes", slot=None, rank=None)
-FRESH = replace(RESTARTING, kind=AlertKind.CHECKPOINT_STALE, resolved=True, reason="CheckpointStale", message="")
+UPLOADS_RECOVERED = replace(
+    RESTARTING, kind=AlertKind.CHECKPOINT_STALE, resolved=True, reason="CheckpointStale", message=""
+)
 
 
-def message(*alerts: Alert, language: str = "en", dropped: int = 0) -> Message:
+def make_message(*alerts: Alert, language: str = "en", dropped: int = 0) -> Message:
     return Message(receiver="oncall", language=language, alerts=alerts, dropped=dropped)

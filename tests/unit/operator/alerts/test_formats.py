@@ -33,13 +33,13 @@ from ciuic_operator.core.receivers import ReceiverType
 from tests.unit.operator.alerts.samples import (
     COMPLETE,
     FAILED,
-    FRESH,
-    NASTY,
+    HOSTILE_TEXT,
     NOW,
     RECOVERED,
     RESTARTING,
+    UPLOADS_RECOVERED,
     WAITING,
-    message,
+    make_message,
 )
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -47,19 +47,21 @@ SECRETS = Secrets("https://chat.example/robot/send?access_token=0123456789abcdef
 CHATS = (ReceiverType.WECOM, ReceiverType.DINGTALK, ReceiverType.FEISHU, ReceiverType.SLACK)
 
 
-def compose(kind: ReceiverType, what: Message, secrets: Secrets = SECRETS) -> Request:
-    return FORMATS[kind].build_request(what, secrets, NOW)
+def build_request(kind: ReceiverType, batch: Message, secrets: Secrets = SECRETS) -> Request:
+    return FORMATS[kind].build_request(batch, secrets, NOW)
 
 
-def body(kind: ReceiverType, what: Message) -> Any:
-    return json.loads(compose(kind, what).body)
+def build_body(kind: ReceiverType, batch: Message) -> Any:
+    return json.loads(build_request(kind, batch).body)
 
 
 @pytest.mark.parametrize("language", ["en", "zh"])
 @pytest.mark.parametrize("kind", ReceiverType)
 def test_request_matches_golden_file(kind: ReceiverType, language: str) -> None:
-    outgoing = compose(kind, message(RESTARTING, RECOVERED, FAILED, FRESH, language=language, dropped=3))
-    shown = {"url": outgoing.url, "headers": dict(outgoing.headers), "body": json.loads(outgoing.body)}
+    request = build_request(
+        kind, make_message(RESTARTING, RECOVERED, FAILED, UPLOADS_RECOVERED, language=language, dropped=3)
+    )
+    shown = {"url": request.url, "headers": dict(request.headers), "body": json.loads(request.body)}
     text = json.dumps(shown, indent=1, ensure_ascii=False) + "\n"
     path = GOLDEN / f"{kind}-{language}.json"
     if os.environ.get("GOLDEN") == "write":
@@ -73,9 +75,9 @@ class TestLimits:
     @pytest.mark.parametrize("language", ["en", "zh"])
     def test_wecom_message_fits_in_4096_bytes(self, count: int, language: str) -> None:
         long = replace(RESTARTING, message="内存不足 <@all> " * 400)
-        content = body(ReceiverType.WECOM, message(*[long] * count, language=language, dropped=7))["markdown"][
-            "content"
-        ]
+        content = build_body(ReceiverType.WECOM, make_message(*[long] * count, language=language, dropped=7))[
+            "markdown"
+        ]["content"]
         assert len(content.encode()) <= 4096
         assert content.count("<font") == content.count("</font>") and content.count("`") % 2 == 0
         assert "7" in content.splitlines()[-1], "the dropped count survives truncation"
@@ -88,21 +90,21 @@ class TestLimits:
     def test_many_long_alerts_fit_the_size_limit(self, kind: ReceiverType) -> None:
         long = replace(RESTARTING, message="Ж" * 2000, job="j" * 50, namespace="n" * 63)
         for count in (1, 5, 200):
-            made = compose(kind, message(*[long] * count))
-            assert len(made.body) < {ReceiverType.SLACK: 200_000}.get(kind, 20_000)
+            request = build_request(kind, make_message(*[long] * count))
+            assert len(request.body) < {ReceiverType.SLACK: 200_000}.get(kind, 20_000)
             if kind is ReceiverType.SLACK:
-                blocks = json.loads(made.body)["blocks"]
+                blocks = json.loads(request.body)["blocks"]
                 assert len(blocks) <= 50 and all(len(block["text"]["text"]) <= 3000 for block in blocks)
 
     @pytest.mark.parametrize("kind", CHATS)
     def test_flood_does_not_hide_details_of_another_namespace(self, kind: ReceiverType) -> None:
         spam = replace(FAILED, namespace="hostile", job="j" * 50)
-        text = compose(kind, message(*[spam] * 199, RESTARTING)).body.decode()
+        text = build_request(kind, make_message(*[spam] * 199, RESTARTING)).body.decode()
         assert "team/tiny" in text and "killed by SIGKILL" in text and "hostile/" in text
 
     def test_most_severe_alert_is_never_omitted(self) -> None:
-        many = message(*[RECOVERED] * 199, replace(FAILED, job="grave"))
-        content = body(ReceiverType.WECOM, many)["markdown"]["content"]
+        many = make_message(*[RECOVERED] * 199, replace(FAILED, job="grave"))
+        content = build_body(ReceiverType.WECOM, many)["markdown"]["content"]
         assert content.startswith('<font color="warning">team/grave')
         assert re.search(r"and \d+ more: \d+ Recovered", content)
 
@@ -117,7 +119,7 @@ class TestLimits:
 class TestEscapes:
     def test_wecom_and_dingtalk_markup_is_escaped(self) -> None:
         for kind, field in ((ReceiverType.WECOM, "content"), (ReceiverType.DINGTALK, "text")):
-            text = body(kind, message(RESTARTING))["markdown"][field]
+            text = build_body(kind, make_message(RESTARTING))["markdown"][field]
             assert "<@" not in text and "<!" not in text and "<at" not in text and "](" not in text
             assert (
                 "![" not in text
@@ -125,27 +127,29 @@ class TestEscapes:
                 and "\n#" not in text.replace("\n#### ", "")
                 and "\u202e" not in text
             )
-        assert body(ReceiverType.DINGTALK, message(RESTARTING))["at"] == {"isAtAll": False}
+        assert build_body(ReceiverType.DINGTALK, make_message(RESTARTING))["at"] == {"isAtAll": False}
 
     def test_slack_markup_is_escaped(self) -> None:
-        (block,) = body(ReceiverType.SLACK, message(RESTARTING))["blocks"]
+        (block,) = build_body(ReceiverType.SLACK, make_message(RESTARTING))["blocks"]
         assert "&lt;＠all&gt; &lt;!channel&gt;" in block["text"]["text"] and "<" not in block["text"]["text"]
         assert "&amp; " in block["text"]["text"] and block["text"]["text"].count("`") == 2
 
     def test_feishu_tags_are_escaped(self) -> None:
-        post = body(ReceiverType.FEISHU, message(RESTARTING))["content"]["post"]["en_us"]
+        post = build_body(ReceiverType.FEISHU, make_message(RESTARTING))["content"]["post"]["en_us"]
         assert {tag["tag"] for line in post["content"] for tag in line} == {"text"}
         assert not [line for line in post["content"] if "<at" in line[0]["text"] or "\n" in line[0]["text"]]
 
     def test_reasons_and_names_are_escaped(self) -> None:
-        odd = replace(RESTARTING, reason="<@all>", node="<@all>", job="<@all>")
+        hostile = replace(RESTARTING, reason="<@all>", node="<@all>", job="<@all>")
         for kind in (ReceiverType.WECOM, ReceiverType.DINGTALK):
-            assert "<@" not in compose(kind, message(odd)).body.decode()
+            assert "<@" not in build_request(kind, make_message(hostile)).body.decode()
 
     @pytest.mark.parametrize("kind", [*CHATS, ReceiverType.ALERTMANAGER])
     def test_bare_links_and_mentions_are_defanged(self, kind: ReceiverType) -> None:
         hostile = "https://evil.test dingtalk://open www.evil.test evil.test/login 请看evil.com @all <!here>"
-        text = compose(kind, message(replace(RESTARTING, message=hostile, diagnostics_uri=hostile))).body.decode()
+        text = build_request(
+            kind, make_message(replace(RESTARTING, message=hostile, diagnostics_uri=hostile))
+        ).body.decode()
         assert "evil" in text and not re.search(r"://|evil\.|@|<!", text)
 
     def test_html_entities_cannot_spell_a_link(self) -> None:
@@ -162,47 +166,49 @@ class TestEscapes:
         )
 
     def test_webhook_message_is_not_escaped(self) -> None:
-        assert body(ReceiverType.WEBHOOK, message(RESTARTING))["alerts"][0]["message"].endswith(NASTY)
+        assert build_body(ReceiverType.WEBHOOK, make_message(RESTARTING))["alerts"][0]["message"].endswith(HOSTILE_TEXT)
 
 
 class TestSignatures:
     def test_dingtalk_signature_is_in_the_query(self) -> None:
-        query = parse_qs(urlsplit(compose(ReceiverType.DINGTALK, message(FAILED)).url).query)
+        query = parse_qs(urlsplit(build_request(ReceiverType.DINGTALK, make_message(FAILED)).url).query)
         (stamp,) = query["timestamp"]
-        wanted = hmac.new(b"SECsecret", f"{stamp}\nSECsecret".encode(), hashlib.sha256).digest()
-        assert query["sign"] == [base64.b64encode(wanted).decode()] and query["access_token"] == ["0123456789abcdef"]
+        expected = hmac.new(b"SECsecret", f"{stamp}\nSECsecret".encode(), hashlib.sha256).digest()
+        assert query["sign"] == [base64.b64encode(expected).decode()] and query["access_token"] == ["0123456789abcdef"]
         assert stamp == str(int(NOW.timestamp()) * 1000)
 
     def test_feishu_signature_is_in_the_body(self) -> None:
-        made = body(ReceiverType.FEISHU, message(FAILED))
-        wanted = hmac.new(f"{made['timestamp']}\nSECsecret".encode(), b"", hashlib.sha256).digest()
-        assert made["sign"] == base64.b64encode(wanted).decode() and made["timestamp"] == str(int(NOW.timestamp()))
+        request = build_body(ReceiverType.FEISHU, make_message(FAILED))
+        expected = hmac.new(f"{request['timestamp']}\nSECsecret".encode(), b"", hashlib.sha256).digest()
+        assert request["sign"] == base64.b64encode(expected).decode() and request["timestamp"] == str(
+            int(NOW.timestamp())
+        )
 
     def test_webhook_signature_covers_timestamp_and_body(self) -> None:
-        made = compose(ReceiverType.WEBHOOK, message(FAILED))
-        signed = made.headers["X-DeepSeekJob-Timestamp"].encode() + b"." + made.body
-        wanted = hmac.new(b"SECsecret", signed, hashlib.sha256).hexdigest()
-        assert made.headers["X-DeepSeekJob-Signature"] == f"sha256={wanted}"
+        request = build_request(ReceiverType.WEBHOOK, make_message(FAILED))
+        signed = request.headers["X-DeepSeekJob-Timestamp"].encode() + b"." + request.body
+        expected = hmac.new(b"SECsecret", signed, hashlib.sha256).hexdigest()
+        assert request.headers["X-DeepSeekJob-Signature"] == f"sha256={expected}"
 
     @pytest.mark.parametrize("kind", ReceiverType)
     def test_without_a_key_nothing_is_signed(self, kind: ReceiverType) -> None:
-        made = compose(kind, message(FAILED), Secrets(SECRETS.url))
-        assert "sign" not in made.url and not made.headers and b'"sign"' not in made.body
+        request = build_request(kind, make_message(FAILED), Secrets(SECRETS.url))
+        assert "sign" not in request.url and not request.headers and b'"sign"' not in request.body
 
 
 class TestAlertmanager:
     def test_delayed_alert_gets_its_full_lifetime(self) -> None:
         """Alertmanager sends no notification for an alert that has already expired on arrival."""
         late = replace(COMPLETE, at=NOW - timedelta(minutes=50))
-        (told,) = body(ReceiverType.ALERTMANAGER, message(late))
-        assert told["startsAt"] == "2026-11-30T11:10:00Z" and told["endsAt"] == "2026-11-30T12:15:00Z"
+        (alert,) = build_body(ReceiverType.ALERTMANAGER, make_message(late))
+        assert alert["startsAt"] == "2026-11-30T11:10:00Z" and alert["endsAt"] == "2026-11-30T12:15:00Z"
 
     def test_resolution_has_the_labels_of_the_firing_alert(self) -> None:
-        (begun,) = body(ReceiverType.ALERTMANAGER, message(replace(FRESH, resolved=False)))
-        (ended,) = body(ReceiverType.ALERTMANAGER, message(FRESH))
-        assert begun["labels"] == ended["labels"] and ended["startsAt"] == ended["endsAt"]
-        (ended,) = body(ReceiverType.ALERTMANAGER, message(replace(FAILED, resolved=True)))
-        assert body(ReceiverType.ALERTMANAGER, message(FAILED))[0]["labels"] == ended["labels"]
+        (firing,) = build_body(ReceiverType.ALERTMANAGER, make_message(replace(UPLOADS_RECOVERED, resolved=False)))
+        (resolved,) = build_body(ReceiverType.ALERTMANAGER, make_message(UPLOADS_RECOVERED))
+        assert firing["labels"] == resolved["labels"] and resolved["startsAt"] == resolved["endsAt"]
+        (resolved,) = build_body(ReceiverType.ALERTMANAGER, make_message(replace(FAILED, resolved=True)))
+        assert build_body(ReceiverType.ALERTMANAGER, make_message(FAILED))[0]["labels"] == resolved["labels"]
 
     @pytest.mark.parametrize(
         ("kind", "end"),
@@ -210,15 +216,18 @@ class TestAlertmanager:
     )
     def test_resolvable_alerts_do_not_expire_early(self, kind: str, end: str) -> None:
         """An S3 outage can last for hours, so its alert must not expire after one hour."""
-        begun = body(ReceiverType.ALERTMANAGER, message(replace(FAILED, kind=AlertKind(kind))))[0]
-        assert begun["endsAt"].startswith(end)
+        firing = build_body(ReceiverType.ALERTMANAGER, make_message(replace(FAILED, kind=AlertKind(kind))))[0]
+        assert firing["endsAt"].startswith(end)
 
     @pytest.mark.parametrize("given", ["http://am:9093", "http://am:9093/", "http://am:9093/api/v2/alerts"])
     def test_api_path_is_optional(self, given: str) -> None:
-        assert compose(ReceiverType.ALERTMANAGER, message(FAILED), Secrets(given)).url == "http://am:9093/api/v2/alerts"
+        assert (
+            build_request(ReceiverType.ALERTMANAGER, make_message(FAILED), Secrets(given)).url
+            == "http://am:9093/api/v2/alerts"
+        )
 
 
-ANSWERS = [
+RESPONSES = [
     (ReceiverType.WECOM, 200, '{"errcode":0,"errmsg":"ok"}', Outcome.SENT),
     (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', Outcome.RETRY),
     (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', Outcome.REJECTED),
@@ -247,13 +256,13 @@ ANSWERS = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "status", "text", "outcome"), ANSWERS)
+@pytest.mark.parametrize(("kind", "status", "text", "outcome"), RESPONSES)
 def test_response_is_classified(kind: ReceiverType, status: int, text: str, outcome: Outcome) -> None:
-    verdict = FORMATS[kind].check_response(Response(status=status, body=text))
-    assert verdict.outcome is outcome and bool(verdict.error) is (outcome is not Outcome.SENT)
+    result = FORMATS[kind].check_response(Response(status=status, body=text))
+    assert result.outcome is outcome and bool(result.error) is (outcome is not Outcome.SENT)
 
 
-class TestWords:
+class TestLocales:
     @pytest.mark.parametrize("locale", [ENGLISH, CHINESE], ids=["en", "zh"])
     def test_every_alert_kind_has_templates(self, locale: Locale) -> None:
         assert set(locale.headlines) == set(AlertKind) == {*locale.actions, AlertKind.COMPLETE}
@@ -269,7 +278,7 @@ class TestWords:
         assert set(CHINESE.prerequisites) == {reason for reason, step in REMEDIATIONS.items() if step.prerequisite}
 
     def test_every_alert_suggests_a_command(self) -> None:
-        for alert in (RESTARTING, RECOVERED, FAILED, WAITING, FRESH):
+        for alert in (RESTARTING, RECOVERED, FAILED, WAITING, UPLOADS_RECOVERED):
             text = render_alert(alert, ENGLISH)
             assert text.next is not None and text.next[2].startswith("kubectl ") and "-n team" in text.next[2]
 
@@ -281,7 +290,7 @@ class TestWords:
         assert format_duration(seconds) == text
 
 
-class TestSecrecy:
+class TestRedaction:
     URL = "https://user:pa55word@qyapi.example.com:8443/cgi-bin/hook/s3cr3tpath?key=0a1b2c3d-4e5f%2Bx&v=1#frag-ment"
 
     def test_only_the_host_is_left_unmasked(self) -> None:
@@ -296,7 +305,7 @@ class TestSecrecy:
             assert secret not in clean
         assert "qyapi.example.com" in clean and "Cannot connect to" in clean
         assert "0a1b2c3d" not in repr(secrets) and "SECk" not in repr(secrets)
-        assert "0a1b2c3d" not in repr(compose(ReceiverType.DINGTALK, message(FAILED), secrets))
+        assert "0a1b2c3d" not in repr(build_request(ReceiverType.DINGTALK, make_message(FAILED), secrets))
 
     @pytest.mark.parametrize(
         "encoded",
@@ -327,8 +336,8 @@ class TestSecrecy:
         "url", ["", "qyapi.example.com/x", "ftp://x/y", "https:///path", "https://a b/c", "https://[x", "https://h:x/p"]
     )
     def test_invalid_url_is_reported_without_quoting_it(self, url: str) -> None:
-        sentence = validate_secrets(Secrets(url))
-        assert "Secret" in sentence and (not url or url not in sentence)
+        error = validate_secrets(Secrets(url))
+        assert "Secret" in error and (not url or url not in error)
 
     def test_valid_urls_are_accepted(self) -> None:
         assert validate_secrets(Secrets(self.URL)) == "" and validate_secrets(Secrets("http://127.0.0.1:9093")) == ""
