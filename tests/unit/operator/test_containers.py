@@ -24,7 +24,7 @@ from tests.support.builders import (
     trains,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import creates, deletes, silent
+from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconnect_agent
 
 
 @pytest.mark.parametrize(
@@ -39,11 +39,11 @@ from tests.unit.operator.planner_cases.fixtures import creates, deletes, silent
 def test_ranks_whose_container_can_not_start_again_are_gone(waiting_reason: str, reason: Reason) -> None:
     """What its agent said last is not so any more."""
     down = pod(1, waiting_reason=waiting_reason, waiting_message="401", exit_message="OOMKilled, exit code 137")
-    of = silent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
+    of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
     plan = planner.plan(of)
     assert (plan.reason, plan.status.state) == (Reason.AGENT_RESTARTED, State.RESTARTING)
     assert "OOMKilled" in plan.message
-    after = replace(silent(world(job(plan.status), (pod(0), down), {0: quiet(0, 2), 1: trains(1)}), 1, 31.0))
+    after = replace(disconnect_agent(world(job(plan.status), (pod(0), down), {0: quiet(0, 2), 1: trains(1)}), 1, 31.0))
     assert planner.plan(after).reason is reason
 
 
@@ -62,7 +62,7 @@ def test_the_kubelets_pause_before_it_starts_an_agent_again_is_not_waited_for(
 ) -> None:
     """It grows to five minutes, and the kubelet says late that it waits."""
     of = world(job(restarting()), (pod(0), pod(1, **container)), {0: quiet(0, 2), 1: trains(1)})
-    plan = planner.plan(silent(of, 1, seconds))
+    plan = planner.plan(disconnect_agent(of, 1, seconds))
     assert deletes("tiny-1-1")(plan) == is_replaced
     assert is_replaced or plan.recheck_after == 1.0
 
@@ -73,7 +73,9 @@ def test_an_agent_that_ends_before_its_ranks_start_would_do_so_in_the_next_pod_t
     down = pod(1, waiting_reason="CrashLoopBackOff", exit_message="OOMKilled, exit code 137")
     plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}))
     if said:
-        plan = planner.plan(silent(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}), 1, 60.0))
+        plan = planner.plan(
+            disconnect_agent(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}), 1, 60.0)
+        )
     assert plan.reason is Reason.POD_FAILED and not deletes("tiny-1-1")(plan)
 
 
@@ -81,7 +83,7 @@ def test_a_container_that_is_about_to_be_restarted_is_no_lost_pod() -> None:
     """At the first time that takes the kubelet a moment. The pod is well, and holds copies in memory."""
     down = pod(1, exit_code=137, exit_message="OOMKilled, exit code 137")
     for seconds in (1.0, 30.0):
-        of = silent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
+        of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
         plan = planner.plan(of)
         assert (plan.reason, plan.status.attempt) == (Reason.AGENT_RESTARTED, 2) and "OOMKilled" in plan.message
         after = planner.plan(replace(of, job=job(plan.status)))

@@ -34,7 +34,7 @@ from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
 from tests.unit.operator.alerts.samples import make_message
 from tests.unit.operator.alerts.test_formats import build_request
-from tests.unit.operator.planner.test_planner import ROWS
+from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 from tests.unit.operator.test_manifests import PLATFORM
 
@@ -45,7 +45,7 @@ SETTINGS = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
-WORLDS = {row.name: row.world for row in ROWS if row.world.agents} | {"healthy": HEALTHY}
+WORLDS = {row.name: row.world for row in CASES if row.world.agents} | {"healthy": HEALTHY}
 SCENARIOS = st.sampled_from(sorted(WORLDS))
 
 SPEC_FIELDS = {name: from_schema(node, {}) for name, node in model_schema(JobSpec)["properties"].items()}

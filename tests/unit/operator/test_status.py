@@ -32,7 +32,7 @@ from tests.support.builders import (
     trains,
     world,
 )
-from tests.unit.operator.planner.test_planner import ROWS
+from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 
 
@@ -45,7 +45,7 @@ def rename_reasons(original: JobStatus) -> JobStatus:
 
 
 def test_unknown_reasons_do_not_crash_the_planner_or_alerts() -> None:
-    for row in ROWS:
+    for row in CASES:
         for known in (row.world.job.status, planner.plan(row.world).status):
             before = rename_reasons(known)
             after = planner.plan(row.world.with_status(before)).status

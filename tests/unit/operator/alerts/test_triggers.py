@@ -51,7 +51,7 @@ from tests.support.builders import (
     trains,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import silent
+from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 KILLED = ended(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
@@ -502,7 +502,7 @@ def test_restart_resolves_straggler_alert_quietly() -> None:
 def make_unreachable_world(persisted: JobStatus, attempt: int = 1) -> World:
     """Build a world in which the agent in slot 1 has sent no heartbeat for over a minute."""
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
-    return silent(make_world(persisted, pods, {slot: trains(slot, attempt) for slot in (0, 1)}), 1, 61.0)
+    return disconnect_agent(make_world(persisted, pods, {slot: trains(slot, attempt) for slot in (0, 1)}), 1, 61.0)
 
 
 def test_unreachable_agent_fires_and_resolves() -> None:

@@ -28,67 +28,82 @@ from tests.support.builders import (
 from tests.unit.operator.planner_cases.fixtures import KILLED, ONE_DEAD
 
 LATER = 1800.0
-STORM = Fleet(jobs=9, failing=5)
+MANY_FAILING = Fleet(jobs=9, failing=5)
 FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=62.0)
 
 
-FREE = {"at": "2026-11-30T11:59:00Z", "fingerprint": "k", "counts_toward_limit": False, "correlated": True, "step": 0}
+CORRELATED = {
+    "at": "2026-11-30T11:59:00Z",
+    "fingerprint": "k",
+    "counts_toward_limit": False,
+    "correlated": True,
+    "step": 0,
+}
 """These fields describe a correlated failure in the failure history."""
-TRIED = status(highest_step=1, failure_history=(FailureRecord.model_validate(FREE | {"reason": "RankKilled"}),))
+RESTARTED_ONCE = status(
+    highest_step=1, failure_history=(FailureRecord.model_validate(CORRELATED | {"reason": "RankKilled"}),)
+)
 """This job had a correlated failure a minute ago and was restarted immediately."""
 
 
-def look(now: JobStatus, seconds: float = 0.0, fleet: Fleet = STORM, **fields: Any) -> Plan:
+def plan_killed_rank(persisted: JobStatus, seconds: float = 0.0, fleet: Fleet = MANY_FAILING, **fields: Any) -> Plan:
     """Plan a job in which one rank was killed."""
-    seen = world(job(now, **fields), PODS, ONE_DEAD, fleet=fleet)
-    return planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
+    base = world(job(persisted, **fields), PODS, ONE_DEAD, fleet=fleet)
+    return planner.plan(replace(base, now=NOW + timedelta(seconds=seconds)))
 
 
 def test_correlated_failure_restarts_after_backoff() -> None:
-    held = look(TRIED)
-    assert (held.reason, held.status.state, held.status.attempt) == (Reason.CORRELATED_FAILURE, State.RESTARTING, 1)
-    assert "5 of 9 jobs in the namespace failed within a minute" in held.message and "SIGKILL" in held.message
-    assert (
-        held.urgent
-        and held.recheck_after == INITIAL_BACKOFF_SECONDS
-        and held.status.failure_history == TRIED.failure_history
+    delayed = plan_killed_rank(RESTARTED_ONCE)
+    assert (delayed.reason, delayed.status.state, delayed.status.attempt) == (
+        Reason.CORRELATED_FAILURE,
+        State.RESTARTING,
+        1,
     )
-    again = look(held.status, 5, fleet=Fleet())
-    assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == held.status.backoff, (
+    assert "5 of 9 jobs in the namespace failed within a minute" in delayed.message and "SIGKILL" in delayed.message
+    assert (
+        delayed.urgent
+        and delayed.recheck_after == INITIAL_BACKOFF_SECONDS
+        and delayed.status.failure_history == RESTARTED_ONCE.failure_history
+    )
+    again = plan_killed_rank(delayed.status, 5, fleet=Fleet())
+    assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == delayed.status.backoff, (
         "backoff continues when other jobs stop failing"
     )
     assert not again.urgent
-    gone_on = look(held.status, INITIAL_BACKOFF_SECONDS, fleet=Fleet())
-    assert (gone_on.reason, gone_on.status.attempt, gone_on.status.backoff) == (Reason.RANK_KILLED, 2, None)
-    assert gone_on.status.budget is None and gone_on.status.restarts.disruption == 1, (
+    restarted = plan_killed_rank(delayed.status, INITIAL_BACKOFF_SECONDS, fleet=Fleet())
+    assert (restarted.reason, restarted.status.attempt, restarted.status.backoff) == (Reason.RANK_KILLED, 2, None)
+    assert restarted.status.budget is None and restarted.status.restarts.disruption == 1, (
         "the restart is exempt from the limit"
     )
 
 
 def test_first_correlated_failure_restarts_immediately() -> None:
     """The other failures may be unrelated, such as a broken hyperparameter sweep."""
-    plan = look(status())
+    plan = plan_killed_rank(status())
     assert (plan.reason, plan.status.attempt) == (Reason.RANK_KILLED, 2)
     assert plan.status.budget is None and plan.status.failure_history[-1].correlated
 
 
 def test_setting_the_clock_back_does_not_extend_backoff() -> None:
-    held = look(TRIED, LATER)
-    assert held.reason is Reason.CORRELATED_FAILURE and look(held.status, fleet=Fleet()).status.attempt == 2
+    delayed = plan_killed_rank(RESTARTED_ONCE, LATER)
+    assert (
+        delayed.reason is Reason.CORRELATED_FAILURE
+        and plan_killed_rank(delayed.status, fleet=Fleet()).status.attempt == 2
+    )
 
 
-def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
+def fail_repeatedly(base: World) -> tuple[list[float], Plan]:
     """Repeat the failure until the job fails. Return the correlated backoffs in seconds and the last plan."""
     backoffs: list[float] = []
     for _ in range(40):
-        plan = planner.plan(seen)
+        plan = planner.plan(base)
         if plan.status.state is State.FAILED:
             return backoffs, plan
         if plan.reason is Reason.CORRELATED_FAILURE:
             backoffs.append(plan.recheck_after)
         running = plan.status.model_copy(update={"ranks_started": True, "attempt": 1, "state": State.RUNNING})
-        seen = replace(
-            seen, job=replace(seen.job, status=running), now=seen.now + timedelta(seconds=plan.recheck_after)
+        base = replace(
+            base, job=replace(base.job, status=running), now=base.now + timedelta(seconds=plan.recheck_after)
         )
     raise AssertionError("the crash loop never ended")
 
@@ -101,8 +116,10 @@ def fail_repeatedly(seen: World) -> tuple[list[float], Plan]:
 def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
     limit_seconds: int, expected: list[int], spec: dict[str, Any]
 ) -> None:
-    seen = world(job(status(), **spec), PODS, ONE_DEAD, fleet=STORM, max_correlated_backoff_seconds=limit_seconds)
-    backoffs, last = fail_repeatedly(seen)
+    base = world(
+        job(status(), **spec), PODS, ONE_DEAD, fleet=MANY_FAILING, max_correlated_backoff_seconds=limit_seconds
+    )
+    backoffs, last = fail_repeatedly(base)
     assert (backoffs, last.reason) == (expected, Reason.CRASH_LOOP)
 
 
@@ -112,7 +129,7 @@ def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
 )
 def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
     dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
-    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, fleet=STORM))
+    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, fleet=MANY_FAILING))
     assert (bool(backoffs), last.reason) == (backs_off, Reason.CRASH_LOOP)
 
 
@@ -123,21 +140,24 @@ def after_backoff(backoff_seconds: int, step: int) -> JobStatus:
 
 @pytest.mark.parametrize(("seconds", "step", "counted"), [(60, 0, True), (90_000, 1000, True), (90_000, 0, False)])
 def test_the_total_resets_only_after_a_window_and_progress(seconds: int, step: int, counted: bool) -> None:
-    assert look(after_backoff(1800, step), seconds).status.failure_history[-1].counts_toward_limit == counted
+    assert (
+        plan_killed_rank(after_backoff(1800, step), seconds).status.failure_history[-1].counts_toward_limit == counted
+    )
 
 
 @pytest.mark.parametrize(("seconds", "step", "counted"), [(300, 1000, False), (300, 0, True), (700, 1000, True)])
 def test_a_quick_recurrence_without_progress_is_still_correlated(seconds: int, step: int, counted: bool) -> None:
     assert (
-        look(after_backoff(60, step), seconds, fleet=Fleet()).status.failure_history[-1].counts_toward_limit == counted
+        plan_killed_rank(after_backoff(60, step), seconds, fleet=Fleet()).status.failure_history[-1].counts_toward_limit
+        == counted
     )
 
 
 def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
-    def count(of: JobStatus, seconds: int) -> int:
-        return count_failing_jobs([job(of)], NOW + timedelta(seconds=seconds))[job().namespace].failing
+    def count(persisted: JobStatus, seconds: int) -> int:
+        return count_failing_jobs([job(persisted)], NOW + timedelta(seconds=seconds))[job().namespace].failing
 
-    waiting = look(TRIED).status
+    waiting = plan_killed_rank(RESTARTED_ONCE).status
     dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
     restarted = planner.plan(replace(world(job(waiting), PODS, dead), now=NOW + timedelta(seconds=60))).status
     assert (count(waiting, 1), count(waiting, 61), count(restarted, 61)) == (1, 0, 0)
@@ -148,27 +168,27 @@ def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
     [(Fleet(jobs=4, failing=4), False), (Fleet(jobs=50, failing=5), True), (Fleet(jobs=1000, failing=99), False)],
 )
 def test_correlation_needs_a_minimum_count_and_fraction_of_jobs(fleet: Fleet, waits: bool) -> None:
-    assert (look(TRIED, fleet=fleet).reason is Reason.CORRELATED_FAILURE) == waits
+    assert (plan_killed_rank(RESTARTED_ONCE, fleet=fleet).reason is Reason.CORRELATED_FAILURE) == waits
 
 
 def test_manual_restart_skips_backoff() -> None:
-    held = look(TRIED)
-    seen = world(replace(job(held.status), restart_asked="now"), PODS, ONE_DEAD, fleet=STORM)
-    assert planner.plan(seen).status.attempt == 2
+    delayed = plan_killed_rank(RESTARTED_ONCE)
+    base = world(replace(job(delayed.status), restart_asked="now"), PODS, ONE_DEAD, fleet=MANY_FAILING)
+    assert planner.plan(base).status.attempt == 2
 
 
 def test_manual_restart_clears_backoff_while_ranks_are_running() -> None:
     """The ranks were stalled when the backoff began, so there is no rank failure that would clear it."""
-    held = look(TRIED).status
-    seen = world(replace(job(held), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
-    plan = planner.plan(seen)
+    delayed = plan_killed_rank(RESTARTED_ONCE).status
+    base = world(replace(job(delayed), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=MANY_FAILING)
+    plan = planner.plan(base)
     assert (plan.reason, plan.status.attempt, plan.status.backoff) == (Reason.RESTART_REQUESTED, 2, None)
 
 
 def test_backoff_does_not_count_as_detection_time() -> None:
-    held = look(TRIED).status
+    delayed = plan_killed_rank(RESTARTED_ONCE).status
     dead = {0: trains(0), 1: ended(1, -9, failure=FAILED_LONG_AGO)}
-    plan = planner.plan(replace(world(job(held), PODS, dead), now=NOW + timedelta(seconds=60)))
+    plan = planner.plan(replace(world(job(delayed), PODS, dead), now=NOW + timedelta(seconds=60)))
     entry = plan.status.failure_history[-1]
     assert plan.status.attempt == 2 and entry.stages is not None
     assert (entry.stages.detect, entry.stages.decide) == (2100, 60000)
@@ -176,45 +196,47 @@ def test_backoff_does_not_count_as_detection_time() -> None:
 
 def test_recovery_time_of_a_pod_failure_includes_backoff() -> None:
     gone = (pod(0, phase="Failed"), pod(1, phase="Failed"))
-    held = planner.plan(world(job(TRIED), gone, fleet=STORM)).status
-    plan = planner.plan(replace(world(job(held), gone), now=NOW + timedelta(seconds=60)))
+    delayed = planner.plan(world(job(RESTARTED_ONCE), gone, fleet=MANY_FAILING)).status
+    plan = planner.plan(replace(world(job(delayed), gone), now=NOW + timedelta(seconds=60)))
     assert plan.status.failure_history[-1].failed_at == "2026-11-30T12:00:00.000Z"
 
 
 def test_ranks_that_recover_during_backoff_are_not_restarted() -> None:
     """This happens when shared storage returns after an outage."""
-    held = look(TRIED)
-    seen = world(job(held.status), PODS, {0: trains(0), 1: trains(1)}, fleet=STORM)
-    plan = planner.plan(seen)
+    delayed = plan_killed_rank(RESTARTED_ONCE)
+    base = world(job(delayed.status), PODS, {0: trains(0), 1: trains(1)}, fleet=MANY_FAILING)
+    plan = planner.plan(base)
     assert (plan.reason, plan.status.state, plan.status.backoff) == (Reason.TRAINING, State.RUNNING, None)
 
 
 def test_suspension_clears_backoff() -> None:
-    held = look(TRIED).status
-    stopped = look(held, runPolicy={"suspend": True})
+    delayed = plan_killed_rank(RESTARTED_ONCE).status
+    stopped = plan_killed_rank(delayed, runPolicy={"suspend": True})
     assert stopped.reason is Reason.SUSPENDING
-    assert look(stopped.status).status.backoff is None, "backoff must not apply to later failures"
+    assert plan_killed_rank(stopped.status).status.backoff is None, "backoff must not apply to later failures"
 
 
 def test_job_without_watchdog_fails_without_backoff() -> None:
-    assert look(status(), watchdog=False).reason is Reason.WATCHDOG_OFF
+    assert plan_killed_rank(status(), watchdog=False).reason is Reason.WATCHDOG_OFF
 
 
-def two_lost(now: JobStatus) -> World:
+def two_lost_nodes(persisted: JobStatus) -> World:
     lost = {name: Node(name=name, ready=False, unreachable=True) for name in ("node0", "node1")}
-    return world(job(now, nodes=3), (pod(0, deleting=True), pod(1, deleting=True), pod(2)), {2: trains(2)}, nodes=lost)
+    return world(
+        job(persisted, nodes=3), (pod(0, deleting=True), pod(1, deleting=True), pod(2)), {2: trains(2)}, nodes=lost
+    )
 
 
 def test_repeated_multi_node_failure_backs_off() -> None:
-    first = planner.plan(two_lost(status()))
+    first = planner.plan(two_lost_nodes(status()))
     assert (first.reason, first.status.attempt) == (Reason.NODE_LOST, 2)
     assert first.status.failure_history[-1].node is None and "2 nodes failed at the same time" in first.message
     again = first.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
-    held = planner.plan(two_lost(again))
-    assert held.reason is Reason.CORRELATED_FAILURE and held.recheck_after == INITIAL_BACKOFF_SECONDS
+    delayed = planner.plan(two_lost_nodes(again))
+    assert delayed.reason is Reason.CORRELATED_FAILURE and delayed.recheck_after == INITIAL_BACKOFF_SECONDS
 
 
 def test_cascading_rank_failures_are_not_correlated() -> None:
-    seen = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
-    plan = planner.plan(seen)
+    base = world(job(status()), PODS, {0: ended(0, 1), 1: KILLED})
+    plan = planner.plan(base)
     assert plan.status.failure_history[-1].node == "node1" and not plan.status.failure_history[-1].correlated

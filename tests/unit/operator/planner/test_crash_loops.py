@@ -25,16 +25,16 @@ def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = 
     )
 
 
-THROWN_BACK = failed(1000, 500, counted=False)
+SETBACK = failed(1000, 500, counted=False)
 
 
 @pytest.mark.parametrize(
-    ("ledger", "step", "ends"),
+    ("history", "step", "ends"),
     [
         ((failed(1000, 990), failed(995, 990)), 992, True),
         ((failed(1000, 990), failed(995, 990)), 1010, False),
-        ((failed(1000, 990), THROWN_BACK, failed(700, 690)), 900, False),
-        ((failed(1000, 490), THROWN_BACK, failed(700, 490)), 700, True),
+        ((failed(1000, 990), SETBACK, failed(700, 690)), 900, False),
+        ((failed(1000, 490), SETBACK, failed(700, 490)), 700, True),
         (tuple(failed(1000, 990, f"error {number % 2}") for number in range(6)), 1000, False),
         (tuple(failed(1000, 990, f"error {number % 2}") for number in range(7)), 1000, True),
         (tuple(failed(1000 + number, 990, f"error {number % 2}") for number in range(7)), 1007, False),
@@ -53,24 +53,30 @@ def test_repeated_failures_without_progress_fail_the_job(
     ledger: tuple[FailureRecord, ...], step: int, ends: bool
 ) -> None:
     error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
-    now = status(
+    persisted = status(
         failure_history=ledger,
         highest_step=1000,
         restored=CheckpointRef(step=500, attempt=1),
         start_time="2026-11-30T08:00:00Z",
     )
-    of = world(
-        job(now, training={"steps": 5000}), PODS, {0: ended(0, 1, step=step, failure=error), 1: trains(1, step=step)}
+    base = world(
+        job(persisted, training={"steps": 5000}),
+        PODS,
+        {0: ended(0, 1, step=step, failure=error), 1: trains(1, step=step)},
     )
-    assert (planner.plan(of).reason is Reason.CRASH_LOOP) == ends
+    assert (planner.plan(base).reason is Reason.CRASH_LOOP) == ends
 
 
-RAN = status(State.RESTARTING, highest_step=17, failure_history=(failed(17, 16),), start_time="2026-11-30T08:00:00Z")
+FAILED_ONCE = status(
+    State.RESTARTING, highest_step=17, failure_history=(failed(17, 16),), start_time="2026-11-30T08:00:00Z"
+)
 """This job has made no progress since its last failure."""
 LONG_AGO = failed(17, 16).model_copy(update={"at": "2026-11-30T10:00:00Z"})
 
 
-def stale(now: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: str = "nccl", **fields: Any) -> World:
+def stale_handle_world(
+    persisted: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: str = "nccl", **fields: Any
+) -> World:
     """Build a world in which a rank failed with a stale file handle two seconds before NOW."""
     error = AgentFailure(
         reason="RankExited",
@@ -80,45 +86,46 @@ def stale(now: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: 
         cause="Stale file handle",
         at_seconds_ago=2 + seconds,
     )
-    reports = {0: trains(0, now.attempt, step), 1: ended(1, 1, now.attempt, step, failure=error)}
+    reports = {0: trains(0, persisted.attempt, step), 1: ended(1, 1, persisted.attempt, step, failure=error)}
     return replace(
-        world(job(now, **fields or {"training": {"steps": 5000}}), PODS, reports), now=NOW + timedelta(seconds=seconds)
+        world(job(persisted, **fields or {"training": {"steps": 5000}}), PODS, reports),
+        now=NOW + timedelta(seconds=seconds),
     )
 
 
-def goes_on(plan: Plan) -> JobStatus:
+def start_ranks(plan: Plan) -> JobStatus:
     return plan.status.model_copy(update={"ranks_started": True})
 
 
 def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
-    held = planner.plan(stale(RAN))
-    assert (held.reason, held.status.state, held.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
-    assert held.message.endswith(
+    delayed = planner.plan(stale_handle_world(FAILED_ONCE))
+    assert (delayed.reason, delayed.status.state, delayed.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
+    assert delayed.message.endswith(
         "Stale file handle. The restart is delayed until 2026-11-30T12:01:00Z"
         " because the same failure occurred twice without progress."
     )
     assert (
-        held.urgent
-        and held.recheck_after == INITIAL_BACKOFF_SECONDS
-        and held.status.failure_history == RAN.failure_history
+        delayed.urgent
+        and delayed.recheck_after == INITIAL_BACKOFF_SECONDS
+        and delayed.status.failure_history == FAILED_ONCE.failure_history
     )
-    assert planner.plan(stale(held.status, 59)).recheck_after == 1
-    again = planner.plan(stale(held.status, INITIAL_BACKOFF_SECONDS))
+    assert planner.plan(stale_handle_world(delayed.status, 59)).recheck_after == 1
+    again = planner.plan(stale_handle_world(delayed.status, INITIAL_BACKOFF_SECONDS))
     assert (again.status.attempt, again.status.backoff) == (2, None)
     assert again.status.budget is not None and again.status.budget.used == 1, "the restart counts toward the limit"
     stages = again.status.failure_history[-1].stages
     assert stages is not None and (stages.detect, stages.decide) == (2100, 60000)
-    ends = planner.plan(stale(goes_on(again), 62))
+    ends = planner.plan(stale_handle_world(start_ranks(again), 62))
     assert ends.reason is Reason.CRASH_LOOP, "there is only one backoff"
 
 
 def test_manual_restart_skips_crash_loop_backoff() -> None:
-    seen = stale(planner.plan(stale(RAN)).status, 5)
-    assert planner.plan(replace(seen, job=replace(seen.job, restart_asked="now"))).status.attempt == 2
+    base = stale_handle_world(planner.plan(stale_handle_world(FAILED_ONCE)).status, 5)
+    assert planner.plan(replace(base, job=replace(base.job, restart_asked="now"))).status.attempt == 2
 
 
 @pytest.mark.parametrize(
-    ("why", "before", "fields"),
+    ("description", "before", "fields"),
     [
         ("the job never made progress", {"highest_step": 0, "failure_history": (failed(0, 0),)}, {"step": 0}),
         ("progress between the failures", {}, {"step": 18}),
@@ -129,12 +136,14 @@ def test_manual_restart_skips_crash_loop_backoff() -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_other_failures_restart_without_backoff(why: str, before: dict[str, Any], fields: dict[str, Any]) -> None:
-    assert planner.plan(stale(RAN.model_copy(update=before), **fields)).status.attempt == 2, why
+    assert planner.plan(stale_handle_world(FAILED_ONCE.model_copy(update=before), **fields)).status.attempt == 2, why
 
 
 def test_script_past_minimum_uptime_backs_off() -> None:
-    script = RAN.model_copy(update={"highest_step": 0, "min_uptime_reached": True, "failure_history": (failed(0, 0),)})
-    assert planner.plan(stale(script, step=0, command=["x"])).status.backoff is not None
+    script = FAILED_ONCE.model_copy(
+        update={"highest_step": 0, "min_uptime_reached": True, "failure_history": (failed(0, 0),)}
+    )
+    assert planner.plan(stale_handle_world(script, step=0, command=["x"])).status.backoff is not None
 
 
 def test_restarts_with_future_timestamps_do_not_count() -> None:
@@ -147,7 +156,7 @@ def test_restarts_with_future_timestamps_do_not_count() -> None:
 @pytest.mark.parametrize(("recent", "reason"), [(9, Reason.RANK_FAILED), (10, Reason.RESTART_LIMIT_EXCEEDED)])
 def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> None:
     budget = RestartBudget(times=("2026-11-30T10:59:59Z", *["2026-11-30T11:59:00Z"] * recent))
-    plan = planner.plan(stale(status(budget=budget)))
+    plan = planner.plan(stale_handle_world(status(budget=budget)))
     assert plan.reason is reason
     assert plan.status.budget is not None and plan.status.budget.used == recent + 1
 
@@ -156,17 +165,19 @@ def preempt_repeatedly(current: JobStatus) -> JobStatus:
     for _ in range(MAX_FAILURE_HISTORY + 1):
         plan = planner.plan(world(job(current), PODS[:1], {0: trains(0, current.attempt)}))
         assert plan.reason is Reason.POD_DELETED
-        current = goes_on(plan)
+        current = start_ranks(plan)
     return current
 
 
 @pytest.mark.parametrize(("setback", "is_loop"), [((), True), ((failed(17, 5, counted=False),), False)])
 def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[FailureRecord, ...], is_loop: bool) -> None:
-    before = RAN.model_copy(update={"failure_history": (failed(17, 16), failed(17, 16), *setback)})
-    assert (planner.plan(stale(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
+    before = FAILED_ONCE.model_copy(update={"failure_history": (failed(17, 16), failed(17, 16), *setback)})
+    assert (planner.plan(stale_handle_world(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
 
 
 def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
     rollbacks = (failed(17, 16).model_copy(update={"reason": "RolledBack"}),) * 2
-    before = RAN.model_copy(update={"failure_history": rollbacks + tuple(failed(step, 16) for step in range(20, 30))})
+    before = FAILED_ONCE.model_copy(
+        update={"failure_history": rollbacks + tuple(failed(step, 16) for step in range(20, 30))}
+    )
     assert preempt_repeatedly(before).failure_history[:2] == rollbacks

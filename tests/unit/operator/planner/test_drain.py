@@ -30,26 +30,26 @@ from tests.support.builders import (
 EVICTED: dict[str, Any] = {"deleting": True, "status_reason": "EvictionByEvictionAPI"}
 
 
-def ending(first: Report, second: Report | None, silent_seconds: float = 0.1, **state: Any) -> World:
+def draining_world(first: Report, second: Report | None, silent_seconds: float = 0.1, **state: Any) -> World:
     """Build a world in which the pod of slot 1 is terminating, with one report per slot."""
-    seen = world(job(status()), (pod(0), pod(1, **(state or EVICTED))), {0: first})
+    observed = world(job(status()), (pod(0), pod(1, **(state or EVICTED))), {0: first})
     uid = "pod-1-1"
     agent = Agent(pod_uid=uid, report=second, connected=True, heard_seconds_ago=silent_seconds) if second else None
-    return replace(seen, agents={**seen.agents, uid: agent} if agent else seen.agents)
+    return replace(observed, agents={**observed.agents, uid: agent} if agent else observed.agents)
 
 
-def standing(slot: int, seconds: float, phase: str = "step") -> Report:
+def stalled_report(slot: int, seconds: float, phase: str = "step") -> Report:
     return trains(slot, ranks=(RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds),))
 
 
 @pytest.mark.parametrize(
-    "of",
+    "base",
     [
-        ending(trains(0), trains(1)),
-        ending(trains(0), trains(1), deleting=True),
-        ending(ended(0, STOPPED), ended(1, STOPPED, uploads_done=True)),
-        ending(ended(0, STOPPED), None),
-        ending(ended(0, STOPPED), ended(1, STOPPED, terminating=True), phase="Running"),
+        draining_world(trains(0), trains(1)),
+        draining_world(trains(0), trains(1), deleting=True),
+        draining_world(ended(0, STOPPED), ended(1, STOPPED, uploads_done=True)),
+        draining_world(ended(0, STOPPED), None),
+        draining_world(ended(0, STOPPED), ended(1, STOPPED, terminating=True), phase="Running"),
     ],
     ids=["evicted", "deleted manually", "peer still uploading", "pod exited before its peer", "node shutdown"],
 )
@@ -59,17 +59,23 @@ def test_restart_waits_for_the_final_checkpoint(of: World) -> None:
 
 
 @pytest.mark.parametrize(
-    ("of", "reason"),
+    ("base", "reason"),
     [
-        (ending(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True)), Reason.POD_EVICTED),
-        (ending(ended(0, STOPPED, uploads_done=True), None), Reason.POD_EVICTED),
-        (ending(trains(0), None), Reason.POD_EVICTED),
-        (ending(trains(0), trains(1), silent_seconds=6.0), Reason.POD_EVICTED),
-        (ending(standing(0, 31.0), trains(1)), Reason.POD_EVICTED),
-        (ending(standing(0, 1.0, "restore"), trains(1)), Reason.POD_EVICTED),
-        (ending(trains(0), ended(1, 1, failure=AgentFailure(reason="RankExited", message=""))), Reason.POD_EVICTED),
         (
-            ending(
+            draining_world(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True)),
+            Reason.POD_EVICTED,
+        ),
+        (draining_world(ended(0, STOPPED, uploads_done=True), None), Reason.POD_EVICTED),
+        (draining_world(trains(0), None), Reason.POD_EVICTED),
+        (draining_world(trains(0), trains(1), silent_seconds=6.0), Reason.POD_EVICTED),
+        (draining_world(stalled_report(0, 31.0), trains(1)), Reason.POD_EVICTED),
+        (draining_world(stalled_report(0, 1.0, "restore"), trains(1)), Reason.POD_EVICTED),
+        (
+            draining_world(trains(0), ended(1, 1, failure=AgentFailure(reason="RankExited", message=""))),
+            Reason.POD_EVICTED,
+        ),
+        (
+            draining_world(
                 ended(0, STOPPED, uploads_done=True),
                 ended(1, STOPPED, uploads_done=True, terminating=True),
                 phase="Running",
@@ -93,41 +99,41 @@ def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(of: Wo
     assert (plan.reason, plan.status.attempt, plan.status.restarts.disruption) == (reason, 2, 1)
 
 
-@pytest.mark.parametrize("heard", [(), (0,), (1,)])
+@pytest.mark.parametrize("connected", [(), (0,), (1,)])
 def test_restarted_operator_waits_for_terminating_agents(heard: tuple[int, ...]) -> None:
-    of = ending(trains(0), trains(1))
-    agents = {pod.uid: of.agents[pod.uid] for pod in of.pods if pod.slot in heard}
-    plan = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=1.0))
+    base = draining_world(trains(0), trains(1))
+    agents = {pod.uid: base.agents[pod.uid] for pod in base.pods if pod.slot in heard}
+    plan = planner.plan(replace(base, agents=agents, hub_started_seconds_ago=1.0))
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
-    late = planner.plan(replace(of, agents=agents, hub_started_seconds_ago=16.0))
+    late = planner.plan(replace(base, agents=agents, hub_started_seconds_ago=16.0))
     assert (late.reason, late.status.attempt) == (Reason.POD_EVICTED, 2)
 
 
 def test_resume_waits_for_the_final_checkpoint_of_a_terminating_pod() -> None:
     stops = job(status(State.SUSPENDING, reason="Suspending"))
-    plan = planner.plan(replace(ending(trains(0), trains(1)), job=stops))
+    plan = planner.plan(replace(draining_world(trains(0), trains(1)), job=stops))
     assert (plan.status.state, plan.status.attempt) == (State.SUSPENDING, 1)
     assert all(directive.stop for directive in plan.directives.values())
-    done = ending(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True))
-    for of in (done, world(stops, PODS, {0: trains(0), 1: trains(1)})):
-        assert planner.plan(replace(of, job=stops)).status.attempt == 2
+    done = draining_world(ended(0, STOPPED, uploads_done=True), ended(1, STOPPED, uploads_done=True))
+    for base in (done, world(stops, PODS, {0: trains(0), 1: trains(1)})):
+        assert planner.plan(replace(base, job=stops)).status.attempt == 2
 
 
 def test_script_that_exits_zero_on_sigterm_is_not_complete() -> None:
     """Many scripts save and exit with code 0 on SIGTERM. The API server does not know about the node shutdown yet."""
-    asked = ended(0, 0, terminating=True, uploads_done=True)
-    of = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: asked})
-    assert planner.plan(of).status.state is State.RUNNING
-    gone = planner.plan(replace(of, pods=(pod(0, phase="Succeeded"),)))
+    terminated = ended(0, 0, terminating=True, uploads_done=True)
+    base = world(job(status(), nodes=1, command=["python", "x.py"]), (pod(0),), {0: terminated})
+    assert planner.plan(base).status.state is State.RUNNING
+    gone = planner.plan(replace(base, pods=(pod(0, phase="Succeeded"),)))
     assert (gone.reason, gone.status.restarts.disruption) == (Reason.POD_DELETED, 1)
-    done = replace(of, agents={"pod-0-0": replace(of.agents["pod-0-0"], report=ended(0, 0, uploads_done=True))})
+    done = replace(base, agents={"pod-0-0": replace(base.agents["pod-0-0"], report=ended(0, 0, uploads_done=True))})
     assert planner.plan(done).status.state is State.COMPLETE
 
 
 def test_longer_grace_period_allows_a_longer_final_step() -> None:
-    of = ending(standing(0, 290.0), trains(1))
+    base = draining_world(stalled_report(0, 290.0), trains(1))
     long = job(status(), podTemplate={"spec": {"terminationGracePeriodSeconds": 600}})
-    plan = planner.plan(replace(of, job=long))
+    plan = planner.plan(replace(base, job=long))
     assert plan.reason is Reason.DRAINING
     assert {directive.grace_seconds for directive in plan.directives.values()} == {300}
 
@@ -136,7 +142,7 @@ def test_longer_grace_period_allows_a_longer_final_step() -> None:
 def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, reason: Reason) -> None:
     """The script reports no progress, so the time since its last output is used."""
     rank = RankState(rank=0, phase=Phase.SCRIPT, exit_code=STOPPED, no_output_seconds=seconds)
-    assert planner.plan(ending(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
+    assert planner.plan(draining_world(ended(0, STOPPED, ranks=(rank,)), None)).reason is reason
 
 
 @pytest.mark.parametrize(
@@ -145,13 +151,13 @@ def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, rea
 )
 def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: str, reason: Reason) -> None:
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
-    of = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
-    seen = world(of, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
-    assert planner.plan(seen).reason is reason
+    base = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
+    observed = world(base, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
+    assert planner.plan(observed).reason is reason
 
 
 @pytest.mark.parametrize(
-    ("pod_1", "node", "kept_off"),
+    ("pod_1", "node", "excluded"),
     [
         (pod(1), {"leaving": "karpenter.sh/disrupted"}, True),
         (pod(1), {"cordoned": True}, False),
@@ -163,16 +169,20 @@ def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: 
 def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], kept_off: bool) -> None:
     """Otherwise a job that tolerates all taints would be scheduled there and drained repeatedly."""
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
-    seen = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
-    left = planner.plan(seen).status
-    assert [one.node for one in left.excluded_nodes] == ["node1"] * kept_off
+    observed = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
+    left = planner.plan(observed).status
+    assert [item.node for item in left.excluded_nodes] == ["node1"] * kept_off
     if not kept_off:
         return
     gone = left.model_copy(update={"ranks_started": False})
-    made = replace(seen, job=job(gone), pods=(pod(0),))
-    assert made.job.keeps_off == ("node1",) and planner.plan(made).status.excluded_nodes == left.excluded_nodes
-    nowhere = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made.now)
-    late = replace(made, pods=(pod(0), nowhere), now=made.now + timedelta(seconds=60))
+    recreating = replace(observed, job=job(gone), pods=(pod(0),))
+    assert (
+        recreating.job.keeps_off == ("node1",) and planner.plan(recreating).status.excluded_nodes == left.excluded_nodes
+    )
+    unschedulable = pod(
+        1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=recreating.now
+    )
+    late = replace(recreating, pods=(pod(0), unschedulable), now=recreating.now + timedelta(seconds=60))
     plan = planner.plan(late)
     assert plan.reason is Reason.UNSCHEDULABLE and "(excluded nodes: node1)" in plan.message
     another = {"node1": Node(name="node1", ready=True, unreachable=False)}

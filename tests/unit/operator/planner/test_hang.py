@@ -18,11 +18,11 @@ from ciuic_operator.diagnosis.heartbeats import ring
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, PODS, job, pod, status, trains, world
-from tests.unit.operator.planner_cases.fixtures import silent
+from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
 IN_A_LOOP = ("team/train.py:7 crunch", "team/train.py:90 main")
-PACE = (
+DURATIONS = (
     PhaseDuration(phase=Phase.STEP, p99_milliseconds=2_000),
     PhaseDuration(phase=Phase.EVAL, p99_milliseconds=20_000),
     PhaseDuration(phase=Phase.DATA, p99_milliseconds=1),
@@ -30,124 +30,126 @@ PACE = (
 
 
 def learned(**fields: Any) -> JobStatus:
-    return status(phase_durations=PACE, phase_durations_hash=pace_key(job().spec), **fields)
+    return status(phase_durations=DURATIONS, phase_durations_hash=pace_key(job().spec), **fields)
 
 
-def stands(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
+def stalled_report(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
     rank = RankState(rank=slot, phase=Phase(phase), step=17, stalled_seconds=seconds)
     return trains(slot, ranks=(rank,), **fields)
 
 
-def seen(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Diagnostics:
+def make_diagnostics(slot: int, frames: tuple[str, ...], number: int = 1, **fields: Any) -> Diagnostics:
     return Diagnostics(
         attempt=1, request_id=number, stacks=(Stack(rank=slot, frames=frames, process_state="S", **fields),)
     )
 
 
-def asked(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
+def diagnostics_requested(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
     since = (NOW - timedelta(seconds=seconds_ago)).strftime("%Y-%m-%dT%H:%M:%SZ")
     return learned(diagnostics_request_id=1, diagnostics_request_time=since, **fields)
 
 
-def of(found: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:
+def make_hang_world(base: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:
     """Build a world from a status and reports. `block` holds the fields of spec.watchdog."""
-    made = job(found, watchdog=watchdog)
+    test_job = job(base, watchdog=watchdog)
     if block:
-        made = replace(made, spec=made.spec.model_copy(update={"watchdog": Watchdog.model_validate(block)}))
-    return world(made, PODS, dict(enumerate(reports)))
+        test_job = replace(test_job, spec=test_job.spec.model_copy(update={"watchdog": Watchdog.model_validate(block)}))
+    return world(test_job, PODS, dict(enumerate(reports)))
 
 
-def numbers(decided: Plan) -> set[int]:
-    return {directive.diagnostics_request_id for directive in decided.directives.values()}
+def request_ids(result: Plan) -> set[int]:
+    return {directive.diagnostics_request_id for directive in result.directives.values()}
 
 
-LIMIT = 30.0
+TIMEOUT = 30.0
 
 
 @pytest.mark.parametrize(
-    ("why", "reports"),
+    ("description", "reports"),
     [
-        ("below the timeout", (stands(0, LIMIT - 1), stands(1, LIMIT - 1))),
-        ("one rank makes progress", (stands(0, 500.0), stands(1, 1.0))),
-        ("one rank evaluates", (stands(0, 70.0, phase=Phase.EVAL), stands(1, 70.0))),
-        ("one rank writes a checkpoint", (stands(0, 600.0, phase=Phase.CHECKPOINT), stands(1, 600.0))),
-        ("one rank compiles", (stands(0, 600.0, phase=Phase.COMPILE), stands(1, 600.0))),
-        ("outage of normally fast storage", (stands(0, 590.0, phase=Phase.DATA), stands(1, 590.0))),
-        ("one slot has not reported", (stands(0, 600.0),)),
+        ("below the timeout", (stalled_report(0, TIMEOUT - 1), stalled_report(1, TIMEOUT - 1))),
+        ("one rank makes progress", (stalled_report(0, 500.0), stalled_report(1, 1.0))),
+        ("one rank evaluates", (stalled_report(0, 70.0, phase=Phase.EVAL), stalled_report(1, 70.0))),
+        ("one rank writes a checkpoint", (stalled_report(0, 600.0, phase=Phase.CHECKPOINT), stalled_report(1, 600.0))),
+        ("one rank compiles", (stalled_report(0, 600.0, phase=Phase.COMPILE), stalled_report(1, 600.0))),
+        ("outage of normally fast storage", (stalled_report(0, 590.0, phase=Phase.DATA), stalled_report(1, 590.0))),
+        ("one slot has not reported", (stalled_report(0, 600.0),)),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_no_stall_is_detected(why: str, reports: tuple[Report, ...]) -> None:
-    decided = plan(of(learned(), *reports))
-    assert decided.reason is Reason.TRAINING
-    assert decided.status.diagnostics_request_time is None
+    result = plan(make_hang_world(learned(), *reports))
+    assert result.reason is Reason.TRAINING
+    assert result.status.diagnostics_request_time is None
 
 
 @pytest.mark.parametrize(
     ("reports", "seconds"),
     [
-        ((stands(0, 1.0), stands(1, 1.0)), 5.0),
-        ((stands(0, LIMIT - 2), stands(1, LIMIT - 3)), 1.9),
-        ((stands(0, LIMIT + 1), stands(1, LIMIT - 3)), 2.9),
-        ((stands(0, LIMIT - 0.2), stands(1, LIMIT - 0.2)), 0.5),
+        ((stalled_report(0, 1.0), stalled_report(1, 1.0)), 5.0),
+        ((stalled_report(0, TIMEOUT - 2), stalled_report(1, TIMEOUT - 3)), 1.9),
+        ((stalled_report(0, TIMEOUT + 1), stalled_report(1, TIMEOUT - 3)), 2.9),
+        ((stalled_report(0, TIMEOUT - 0.2), stalled_report(1, TIMEOUT - 0.2)), 0.5),
     ],
     ids=["training", "two seconds left", "one rank within its timeout", "minimum interval"],
 )
 def test_recheck_is_scheduled_for_the_phase_timeout(reports: tuple[Report, ...], seconds: float) -> None:
-    assert plan(of(learned(), *reports)).recheck_after == pytest.approx(seconds)
+    assert plan(make_hang_world(learned(), *reports)).recheck_after == pytest.approx(seconds)
 
 
 def test_stale_report_is_not_a_stall() -> None:
     """The ranks of a disconnected agent may have made progress since its last report."""
-    stale = of(learned(), stands(0, 600.0), stands(1, 600.0))
+    stale = make_hang_world(learned(), stalled_report(0, 600.0), stalled_report(1, 600.0))
     cut_off = replace(stale.agents["pod-1-1"], heard_seconds_ago=20.0)
-    decided = plan(replace(stale, agents={**stale.agents, "pod-1-1": cut_off}))
-    assert decided.reason is Reason.TRAINING and decided.recheck_after == 5.0
+    result = plan(replace(stale, agents={**stale.agents, "pod-1-1": cut_off}))
+    assert result.reason is Reason.TRAINING and result.recheck_after == 5.0
 
 
 def test_stall_requests_stack_traces_first() -> None:
-    decided = plan(of(learned(), stands(0, LIMIT + 1), stands(1, LIMIT + 2)))
-    assert decided.reason is Reason.STALLED
-    assert decided.urgent
-    assert (decided.status.state, decided.status.attempt) == (State.RUNNING, 1)
-    assert numbers(decided) == {1}
-    assert "Stalled" not in {c.type for c in decided.status.conditions}, "the condition waits for the stack traces"
+    result = plan(make_hang_world(learned(), stalled_report(0, TIMEOUT + 1), stalled_report(1, TIMEOUT + 2)))
+    assert result.reason is Reason.STALLED
+    assert result.urgent
+    assert (result.status.state, result.status.attempt) == (State.RUNNING, 1)
+    assert request_ids(result) == {1}
+    assert "Stalled" not in {c.type for c in result.status.conditions}, "the condition waits for the stack traces"
 
 
 def test_wait_for_stack_traces_is_bounded() -> None:
-    reports = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 33.0))
-    assert plan(of(asked(5.0), *reports)).reason is Reason.STALLED
-    late = (stands(0, 41.0, diagnostics=seen(0, IN_COLLECTIVE)), stands(1, 41.0))
-    told = plan(of(asked(11.0), *late))
-    assert "no suspect rank" in told.message and not told.urgent, "a storage outage stalls all jobs together"
-    assert "no suspect rank" in plan(of(asked(-3600.0), *late)).message, "setting the clock back ends the wait"
+    reports = (stalled_report(0, 33.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)), stalled_report(1, 33.0))
+    assert plan(make_hang_world(diagnostics_requested(5.0), *reports)).reason is Reason.STALLED
+    late = (stalled_report(0, 41.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)), stalled_report(1, 41.0))
+    reported = plan(make_hang_world(diagnostics_requested(11.0), *late))
+    assert "no suspect rank" in reported.message and not reported.urgent, "a storage outage stalls all jobs together"
+    assert "no suspect rank" in plan(make_hang_world(diagnostics_requested(-3600.0), *late)).message, (
+        "setting the clock back ends the wait"
+    )
 
 
 def test_suspect_rank_confirms_a_hang() -> None:
     waits, stuck = (
-        changed(seen(slot, frames), uri=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
+        changed(make_diagnostics(slot, frames), uri=f"s3://b/evidence/a1/slot-0000{slot}-1.json")
         for slot, frames in enumerate((IN_COLLECTIVE, IN_A_LOOP))
     )
-    reports = (stands(0, 33.0, diagnostics=waits), stands(1, 33.0, diagnostics=stuck))
-    decided = plan(of(asked(), *reports))
-    assert (decided.reason, decided.status.attempt, decided.status.state) == (Reason.HANG, 2, State.RESTARTING)
-    failure = decided.status.last_failure
+    reports = (stalled_report(0, 33.0, diagnostics=waits), stalled_report(1, 33.0, diagnostics=stuck))
+    result = plan(make_hang_world(diagnostics_requested(), *reports))
+    assert (result.reason, result.status.attempt, result.status.state) == (Reason.HANG, 2, State.RESTARTING)
+    failure = result.status.last_failure
     assert failure is not None
     assert (failure.slot, failure.rank, failure.node) == (1, 1, "node1")
     assert "Rank 1 (slot 1, pod tiny-1-1, node node1) is blocking the other ranks" in failure.message
     assert failure.diagnostics_uri == "s3://b/evidence/a1/slot-00001-1.json"
-    assert decided.status.diagnostics_request_time is None
-    assert decided.status.restarts.software == 1
-    assert {type(action) for action in decided.actions} == {EmitEvent}, "no pod is touched"
+    assert result.status.diagnostics_request_time is None
+    assert result.status.restarts.software == 1
+    assert {type(action) for action in result.actions} == {EmitEvent}, "no pod is touched"
 
 
 def test_stall_without_a_suspect_is_a_hang_after_three_timeouts() -> None:
     def still(seconds: float) -> Plan:
-        reports = (stands(slot, seconds, diagnostics=seen(slot, IN_COLLECTIVE)) for slot in (0, 1))
-        return plan(of(asked(), *reports))
+        reports = (stalled_report(slot, seconds, diagnostics=make_diagnostics(slot, IN_COLLECTIVE)) for slot in (0, 1))
+        return plan(make_hang_world(diagnostics_requested(), *reports))
 
-    assert still(3 * LIMIT - 1).reason is Reason.STALLED
-    assert still(3 * LIMIT + 1).reason is Reason.HANG
+    assert still(3 * TIMEOUT - 1).reason is Reason.STALLED
+    assert still(3 * TIMEOUT + 1).reason is Reason.HANG
 
 
 FROM_S3 = ("ciuic_trainer/train/data/remote_files.py:32 wait", "ciuic_trainer/train/data/dataset.py:158 read")
@@ -171,36 +173,44 @@ def test_storage_outage_causes_no_restart(
 ) -> None:
     """A restart does not fix the outage, and three restarts would fail the job."""
     both = enumerate((first, second))
-    reports = [stands(slot, 20_000.0, phase=phase, diagnostics=seen(slot, frames)) for slot, (phase, frames) in both]
-    decided = plan(of(asked(), *reports))
-    assert decided.reason is reason
+    reports = [
+        stalled_report(slot, 20_000.0, phase=phase, diagnostics=make_diagnostics(slot, frames))
+        for slot, (phase, frames) in both
+    ]
+    result = plan(make_hang_world(diagnostics_requested(), *reports))
+    assert result.reason is reason
     if reason is Reason.STALLED:
-        assert (decided.status.attempt, decided.status.state) == (1, State.RUNNING)
-        assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "True", (
+        assert (result.status.attempt, result.status.state) == (1, State.RUNNING)
+        assert {c.type: c.status for c in result.status.conditions}["Stalled"] == "True", (
             "the condition triggers an alert"
         )
-        assert "Check the storage" in decided.message
+        assert "Check the storage" in result.message
 
 
 @pytest.mark.parametrize("scripted", [True, False])
 def test_data_stall_is_a_hang_for_scripts_and_explicit_timeouts(scripted: bool) -> None:
     """A script's data loader may be deadlocked, and an explicit timeout must be enforced."""
-    reports = [stands(slot, 20_000.0, phase=Phase.DATA, diagnostics=seen(slot, FROM_DISK)) for slot in (0, 1)]
+    reports = [
+        stalled_report(slot, 20_000.0, phase=Phase.DATA, diagnostics=make_diagnostics(slot, FROM_DISK))
+        for slot in (0, 1)
+    ]
     block: dict[str, Any] = {} if scripted else {"timeouts": {"dataSeconds": 900}}
-    found = of(asked(), *reports, **block)
+    base = make_hang_world(diagnostics_requested(), *reports, **block)
     if scripted:
-        spec = found.job.spec.model_copy(update={"training": None, "command": ("python", "train.py")})
-        found = replace(found, job=replace(found.job, spec=spec))
-    assert plan(found).reason is Reason.HANG
+        spec = base.job.spec.model_copy(update={"training": None, "command": ("python", "train.py")})
+        base = replace(base, job=replace(base.job, spec=spec))
+    assert plan(base).reason is Reason.HANG
 
 
 def test_stopped_process_is_not_a_storage_outage() -> None:
-    stopped = changed(seen(1, FROM_S3).stacks[0], process_state="T")
+    stopped = changed(make_diagnostics(1, FROM_S3).stacks[0], process_state="T")
     reports = (
-        stands(0, 700.0, phase=Phase.DATA, diagnostics=seen(0, FROM_S3)),
-        stands(1, 700.0, phase=Phase.DATA, diagnostics=changed(seen(1, FROM_S3), stacks=(stopped,))),
+        stalled_report(0, 700.0, phase=Phase.DATA, diagnostics=make_diagnostics(0, FROM_S3)),
+        stalled_report(
+            1, 700.0, phase=Phase.DATA, diagnostics=changed(make_diagnostics(1, FROM_S3), stacks=(stopped,))
+        ),
     )
-    assert plan(of(asked(), *reports)).reason is Reason.HANG
+    assert plan(make_hang_world(diagnostics_requested(), *reports)).reason is Reason.HANG
 
 
 @pytest.mark.parametrize(
@@ -215,53 +225,64 @@ def test_stopped_process_is_not_a_storage_outage() -> None:
 def test_stall_with_an_unresponsive_gpu_driver(
     first: tuple[str, ...], second: tuple[str, ...], reason: Reason, slot: int
 ) -> None:
-    silent = (GpuFault(gpu=0, unresponsive=True),)
+    unresponsive = (GpuFault(gpu=0, unresponsive=True),)
     reports = (
-        stands(0, 33.0, diagnostics=seen(0, first)),
-        stands(1, 33.0, diagnostics=seen(1, second), gpu_faults=silent),
+        stalled_report(0, 33.0, diagnostics=make_diagnostics(0, first)),
+        stalled_report(1, 33.0, diagnostics=make_diagnostics(1, second), gpu_faults=unresponsive),
     )
-    decided = plan(of(asked(), *reports))
-    failure = decided.status.last_failure
-    assert failure is not None and (decided.reason, failure.slot, failure.node) == (reason, slot, f"node{slot}")
-    assert decided.message.startswith("No rank has made progress for 33 s (")
+    result = plan(make_hang_world(diagnostics_requested(), *reports))
+    failure = result.status.last_failure
+    assert failure is not None and (result.reason, failure.slot, failure.node) == (reason, slot, f"node{slot}")
+    assert result.message.startswith("No rank has made progress for 33 s (")
 
 
 def test_unresponsive_driver_causes_no_restart_in_notify_mode() -> None:
-    silent = (GpuFault(gpu=0, unresponsive=True),)
-    reports = [stands(slot, 33.0, diagnostics=seen(slot, IN_COLLECTIVE), gpu_faults=silent) for slot in (0, 1)]
-    assert plan(of(asked(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
+    unresponsive = (GpuFault(gpu=0, unresponsive=True),)
+    reports = [
+        stalled_report(slot, 33.0, diagnostics=make_diagnostics(slot, IN_COLLECTIVE), gpu_faults=unresponsive)
+        for slot in (0, 1)
+    ]
+    assert (
+        plan(make_hang_world(diagnostics_requested(), *reports, modes={"gpuFault": "Notify"})).reason is Reason.STALLED
+    )
 
 
-def cut_off(nodes: int, *ledger: FailureRecord, seconds: float = 33.0, node: str = "node1", free: bool = True) -> World:
+def partitioned_world(
+    nodes: int, *history: FailureRecord, seconds: float = 33.0, node: str = "node1", free: bool = True
+) -> World:
     """Build a stalled job in which pod 1 is partitioned from its peers."""
 
     def seen_by(slot: int) -> Report:
-        silent = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
-        neighbours = tuple(PeerHealth(incarnation=other, unreachable_seconds=since) for other, since in silent.items())
-        return stands(slot, 33.0, diagnostics=seen(slot, IN_COLLECTIVE), peers=neighbours)
+        unresponsive = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
+        peers = tuple(PeerHealth(incarnation=other, unreachable_seconds=since) for other, since in unresponsive.items())
+        return stalled_report(slot, 33.0, diagnostics=make_diagnostics(slot, IN_COLLECTIVE), peers=peers)
 
     pods = tuple(pod(slot, node=node if slot == 1 else f"node{slot}") for slot in range(nodes))
-    there = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "node2", "free")}
-    made = job(nodes=nodes)
-    known = asked(failure_history=ledger).model_copy(update={"phase_durations_hash": pace_key(made.spec)})
-    of = world(replace(made, status=known), pods, {slot: seen_by(slot) for slot in range(nodes)}, nodes=there)
-    return replace(of, free_nodes={"free": there["free"]}) if free else of
+    all_nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "node2", "free")}
+    test_job = job(nodes=nodes)
+    known = diagnostics_requested(failure_history=history).model_copy(
+        update={"phase_durations_hash": pace_key(test_job.spec)}
+    )
+    scenario = world(
+        replace(test_job, status=known), pods, {slot: seen_by(slot) for slot in range(nodes)}, nodes=all_nodes
+    )
+    return replace(scenario, free_nodes={"free": all_nodes["free"]}) if free else scenario
 
 
 @pytest.mark.parametrize(("nodes", "named"), [(2, None), (3, 1)])
 def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> None:
     """An isolated pod moves to another node, because a restart in place cannot help."""
-    of = cut_off(nodes)
-    assert needs_free_nodes(of)
-    decided = plan(of)
-    failure = decided.status.last_failure
-    assert failure is not None and (decided.reason, failure.slot) == (Reason.NETWORK_PARTITION, named)
-    assert [one.node for one in decided.status.excluded_nodes] == ([] if named is None else ["node1"])
-    assert decided.status.restarts.disruption == 1 and "33 s" in decided.message, decided.message
+    scenario = partitioned_world(nodes)
+    assert needs_free_nodes(scenario)
+    result = plan(scenario)
+    failure = result.status.last_failure
+    assert failure is not None and (result.reason, failure.slot) == (Reason.NETWORK_PARTITION, named)
+    assert [item.node for item in result.status.excluded_nodes] == ([] if named is None else ["node1"])
+    assert result.status.restarts.disruption == 1 and "33 s" in result.message, result.message
 
 
 @pytest.mark.parametrize(
-    ("of", "moves"),
+    ("scenario", "moves"),
     [
         pytest.param({"node": "free"}, False, id="still isolated after moving"),
         pytest.param({"free": False}, False, id="still no free node"),
@@ -270,23 +291,23 @@ def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> No
 )
 def test_persistent_partition_is_a_correlated_failure(of: dict[str, Any], moves: bool) -> None:
     """Otherwise the pod would keep moving between nodes until the partition heals."""
-    (first,) = plan(cut_off(3)).status.failure_history
+    (first,) = plan(partitioned_world(3)).status.failure_history
     before = first.model_copy(update={"step": first.step + 7})  # The restart restored an older step.
-    again = plan(cut_off(3, before, seconds=3600.0, **of))
+    again = plan(partitioned_world(3, before, seconds=3600.0, **of))
     assert again.reason is Reason.NETWORK_PARTITION
-    assert ([one.node for one in again.status.excluded_nodes] == ["node1"]) == moves
+    assert ([item.node for item in again.status.excluded_nodes] == ["node1"]) == moves
     (*_, second) = again.status.failure_history
     assert second.correlated != moves
     if not moves:
-        assert plan(cut_off(3, first, second, seconds=7200.0, **of)).reason is Reason.CORRELATED_FAILURE, (
+        assert plan(partitioned_world(3, first, second, seconds=7200.0, **of)).reason is Reason.CORRELATED_FAILURE, (
             "further restarts back off"
         )
 
 
 def test_healed_partition_clears_backoff() -> None:
     """The status must stop reporting the backoff even before the first step completes."""
-    (first,) = plan(cut_off(2)).status.failure_history
-    waits = plan(cut_off(2, first)).status
+    (first,) = plan(partitioned_world(2)).status.failure_history
+    waits = plan(partitioned_world(2, first)).status
     assert waits.reason == Reason.CORRELATED_FAILURE and waits.backoff is not None
     starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, stalled_seconds=1.0) for slot in (0, 1))
     healed = plan(world(job(waits), PODS, {rank.rank: trains(rank.rank, ranks=(rank,)) for rank in starts}))
@@ -294,30 +315,35 @@ def test_healed_partition_clears_backoff() -> None:
 
 
 def test_diagnostics_of_an_earlier_stall_are_ignored() -> None:
-    old = (stands(0, 33.0, diagnostics=seen(0, IN_COLLECTIVE, 1)), stands(1, 33.0, diagnostics=seen(1, IN_A_LOOP, 1)))
-    found = asked().model_copy(update={"diagnostics_request_id": 2})
-    assert plan(of(found, *old)).reason is Reason.STALLED
+    old = (
+        stalled_report(0, 33.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE, 1)),
+        stalled_report(1, 33.0, diagnostics=make_diagnostics(1, IN_A_LOOP, 1)),
+    )
+    base = diagnostics_requested().model_copy(update={"diagnostics_request_id": 2})
+    assert plan(make_hang_world(base, *old)).reason is Reason.STALLED
 
 
 def test_progress_clears_the_stall() -> None:
-    decided = plan(of(asked(), stands(0, 0.2), stands(1, 0.2)))
-    assert decided.reason is Reason.TRAINING
-    assert numbers(decided) == {0}
-    assert decided.status.diagnostics_request_id == 2, "a later failure must not reuse the diagnostics"
-    assert {c.type: c.status for c in decided.status.conditions}["Stalled"] == "False"
+    result = plan(make_hang_world(diagnostics_requested(), stalled_report(0, 0.2), stalled_report(1, 0.2)))
+    assert result.reason is Reason.TRAINING
+    assert request_ids(result) == {0}
+    assert result.status.diagnostics_request_id == 2, "a later failure must not reuse the diagnostics"
+    assert {c.type: c.status for c in result.status.conditions}["Stalled"] == "False"
 
 
 def test_late_report_does_not_clear_the_stall() -> None:
     """Otherwise each delay would resolve the alert and request new stack traces."""
-    begun = of(asked(reason="Stalled", message="stands"), stands(0, 33.0), stands(1, 33.0))
-    decided = plan(silent(begun, 1, 7.0))
-    assert (decided.reason, decided.message, decided.status.diagnostics_request_id) == (Reason.STALLED, "stands", 1)
-    moves = of(asked(reason="Stalled"), stands(0, 0.2), stands(1, 33.0))
-    assert plan(silent(moves, 1, 7.0)).reason is Reason.TRAINING
+    begun = make_hang_world(
+        diagnostics_requested(reason="Stalled", message="stands"), stalled_report(0, 33.0), stalled_report(1, 33.0)
+    )
+    result = plan(disconnect_agent(begun, 1, 7.0))
+    assert (result.reason, result.message, result.status.diagnostics_request_id) == (Reason.STALLED, "stands", 1)
+    moves = make_hang_world(diagnostics_requested(reason="Stalled"), stalled_report(0, 0.2), stalled_report(1, 33.0))
+    assert plan(disconnect_agent(moves, 1, 7.0)).reason is Reason.TRAINING
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "fragment"),
     [
         ({"watchdog": False}, "the watchdog is disabled"),
         ({"mode": "Notify"}, "the watchdog's mode for hangs is Notify"),
@@ -326,28 +352,30 @@ def test_late_report_does_not_clear_the_stall() -> None:
 )
 def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any], words: str) -> None:
     reports = (
-        stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
-        stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
+        stalled_report(0, 900.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)),
+        stalled_report(1, 900.0, diagnostics=make_diagnostics(1, IN_A_LOOP)),
     )
-    decided = plan(of(asked(), *reports, **fields))
-    assert (decided.reason, decided.status.state, decided.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
-    assert words in decided.message
-    assert "rank 1" in decided.message
-    (told,) = (c for c in decided.status.conditions if c.type == "Stalled" and c.status == "True")
-    assert (told.message, told.rank, told.slot, told.node) == (decided.message, 1, 1, "node1")
+    result = plan(make_hang_world(diagnostics_requested(), *reports, **fields))
+    assert (result.reason, result.status.state, result.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
+    assert words in result.message
+    assert "rank 1" in result.message
+    (reported,) = (c for c in result.status.conditions if c.type == "Stalled" and c.status == "True")
+    assert (reported.message, reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
 
 
 def test_manual_restart_clears_the_stall() -> None:
     """The new attempt must not inherit the diagnostics request."""
     reports = (
-        stands(0, 900.0, diagnostics=seen(0, IN_COLLECTIVE)),
-        stands(1, 900.0, diagnostics=seen(1, IN_A_LOOP)),
+        stalled_report(0, 900.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)),
+        stalled_report(1, 900.0, diagnostics=make_diagnostics(1, IN_A_LOOP)),
     )
-    still = of(plan(of(asked(), *reports, mode="Notify")).status, *reports, mode="Notify")
-    asked_for = plan(replace(still, job=replace(still.job, restart_asked="now")))
-    assert (asked_for.reason, asked_for.status.attempt) == (Reason.RESTART_REQUESTED, 2)
-    assert numbers(asked_for) == {0}
-    assert {c.type: c.status for c in asked_for.status.conditions}["Stalled"] == "False"
+    still = make_hang_world(
+        plan(make_hang_world(diagnostics_requested(), *reports, mode="Notify")).status, *reports, mode="Notify"
+    )
+    restarted = plan(replace(still, job=replace(still.job, restart_asked="now")))
+    assert (restarted.reason, restarted.status.attempt) == (Reason.RESTART_REQUESTED, 2)
+    assert request_ids(restarted) == {0}
+    assert {c.type: c.status for c in restarted.status.conditions}["Stalled"] == "False"
 
 
 @pytest.mark.parametrize("phase", ["step", "eval", "data"])
@@ -355,10 +383,12 @@ def test_script_phase_timeout_is_at_least_ten_minutes(phase: str) -> None:
     """In any phase, all ranks may be waiting for one that writes to slow storage."""
 
     def script(seconds: float, **watchdog: Any) -> Plan:
-        seen = of(learned(), stands(0, seconds, phase), stands(1, seconds, phase), **watchdog)
-        spec = seen.job.spec.model_copy(update={"training": None})
-        known = seen.job.status.model_copy(update={"phase_durations_hash": pace_key(spec)})
-        return plan(replace(seen, job=replace(seen.job, spec=spec, status=known)))
+        base = make_hang_world(
+            learned(), stalled_report(0, seconds, phase), stalled_report(1, seconds, phase), **watchdog
+        )
+        spec = base.job.spec.model_copy(update={"training": None})
+        known = base.job.status.model_copy(update={"phase_durations_hash": pace_key(spec)})
+        return plan(replace(base, job=replace(base.job, spec=spec, status=known)))
 
     assert script(599.0).reason is Reason.TRAINING
     assert script(601.0).reason is Reason.STALLED
@@ -366,26 +396,34 @@ def test_script_phase_timeout_is_at_least_ten_minutes(phase: str) -> None:
 
 
 def test_explicit_timeout_overrides_the_learned_one() -> None:
-    assert plan(of(learned(), stands(0, 11.0), stands(1, 11.0), timeouts={"stepSeconds": 10})).reason is Reason.STALLED
+    assert (
+        plan(
+            make_hang_world(learned(), stalled_report(0, 11.0), stalled_report(1, 11.0), timeouts={"stepSeconds": 10})
+        ).reason
+        is Reason.STALLED
+    )
 
 
 def test_initial_timeout_is_ten_minutes() -> None:
-    assert plan(of(status(), stands(0, 599.0), stands(1, 599.0))).reason is Reason.TRAINING
-    assert plan(of(status(), stands(0, 601.0), stands(1, 601.0))).reason is Reason.STALLED
+    assert plan(make_hang_world(status(), stalled_report(0, 599.0), stalled_report(1, 599.0))).reason is Reason.TRAINING
+    assert plan(make_hang_world(status(), stalled_report(0, 601.0), stalled_report(1, 601.0))).reason is Reason.STALLED
 
 
 def test_phase_durations_are_learned_and_reset_when_the_spec_changes() -> None:
-    def told(count: int, p99: float) -> tuple[Report, ...]:
+    def reported(count: int, p99: float) -> tuple[Report, ...]:
         times = (PhaseTime(phase=Phase.STEP, count=count, p99_seconds=p99),)
         return tuple(trains(slot, phase_times=times) for slot in (0, 1))
 
-    def paces(found: JobStatus, count: int, p99: float) -> dict[str, int]:
-        return {pace.phase: pace.p99_milliseconds for pace in plan(of(found, *told(count, p99))).status.phase_durations}
+    def learn_durations(base: JobStatus, count: int, p99: float) -> dict[str, int]:
+        return {
+            duration.phase: duration.p99_milliseconds
+            for duration in plan(make_hang_world(base, *reported(count, p99))).status.phase_durations
+        }
 
-    assert paces(status(), 19, 3.0) == {}, "samples of different slots are not added up"
-    assert paces(status(), 20, 3.0) == {"step": 3000}
-    assert paces(status(), 20, 0.0) == {"step": 0}, "a duration of zero is recorded"
-    assert paces(learned(), 20, 1.0)["step"] == 2000, "a learned duration never shrinks"
-    assert paces(learned(), 20, 2.1)["step"] == 2000, "small increases are ignored"
-    assert paces(learned(), 20, 3.0)["step"] == 3000
-    assert paces(status(phase_durations=PACE, phase_durations_hash="another"), 20, 1.0) == {"step": 1000}
+    assert learn_durations(status(), 19, 3.0) == {}, "samples of different slots are not added up"
+    assert learn_durations(status(), 20, 3.0) == {"step": 3000}
+    assert learn_durations(status(), 20, 0.0) == {"step": 0}, "a duration of zero is recorded"
+    assert learn_durations(learned(), 20, 1.0)["step"] == 2000, "a learned duration never shrinks"
+    assert learn_durations(learned(), 20, 2.1)["step"] == 2000, "small increases are ignored"
+    assert learn_durations(learned(), 20, 3.0)["step"] == 3000
+    assert learn_durations(status(phase_durations=DURATIONS, phase_durations_hash="another"), 20, 1.0) == {"step": 1000}

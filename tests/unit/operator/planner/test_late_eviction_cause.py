@@ -13,40 +13,40 @@ from tests.support.builders import NOW, JobStatus, State, ended, job, pod, quiet
 FULL = 'Usage of EmptyDir volume "scratch" exceeds the limit "20Mi". '
 
 
-class Filling:
+class DiskFillingJob:
     """A simulated job in which every pod of slot 1 exceeds its storage limit."""
 
     def __init__(self) -> None:
-        self.status, self.seconds, self.life = status(), 0.0, 1
+        self.status, self.seconds, self.incarnation = status(), 0.0, 1
 
-    def at(self, *pods: Pod, reports: dict[int, Report], after: float = 1.0) -> Plan:
+    def plan_at(self, *pods: Pod, reports: dict[int, Report], after: float = 1.0) -> Plan:
         self.seconds += after
-        of = world(job(self.status), pods, reports)
-        plan = planner.plan(replace(of, now=NOW + timedelta(seconds=self.seconds)))
+        base = world(job(self.status), pods, reports)
+        plan = planner.plan(replace(base, now=NOW + timedelta(seconds=self.seconds)))
         self.status = JobStatus.model_validate(plan.status.to_json())
         return plan
 
-    def fills_its_disk(self, why: str = FULL) -> tuple[Plan, Plan]:
+    def fill_disk(self, cause: str = FULL) -> tuple[Plan, Plan]:
         """Evict the pod. Return the plans from before and after the kubelet reports the cause."""
         number = self.status.attempt
-        now = pod(1, self.life)
+        current = pod(1, self.incarnation)
         stopped = {
             0: ended(0, STOPPED_EXIT_CODE, number, uploads_done=True),
             1: ended(1, STOPPED_EXIT_CODE, number, uploads_done=True, terminating=True),
         }
-        first = self.at(pod(0), now, reports=stopped, after=5.0)
-        dead = replace(now, phase="Failed", status_reason="Evicted", status_message=why)
-        second = self.at(pod(0), dead, pod(1, self.life + 1), reports={0: quiet(0, number + 1)})
-        self.life += 1
+        first = self.plan_at(pod(0), current, reports=stopped, after=5.0)
+        dead = replace(current, phase="Failed", status_reason="Evicted", status_message=cause)
+        second = self.plan_at(pod(0), dead, pod(1, self.incarnation + 1), reports={0: quiet(0, number + 1)})
+        self.incarnation += 1
         if self.status.state is not State.FAILED:
             self.status = self.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
-            self.at(pod(0), pod(1, self.life), reports={0: trains(0, number + 1), 1: trains(1, number + 1)})
+            self.plan_at(pod(0), pod(1, self.incarnation), reports={0: trains(0, number + 1), 1: trains(1, number + 1)})
         return first, second
 
 
 def test_storage_eviction_counts_once_its_cause_is_known() -> None:
-    job = Filling()
-    first, second = job.fills_its_disk()
+    job = DiskFillingJob()
+    first, second = job.fill_disk()
     assert first.reason is Reason.POD_DELETED and first.status.restarts.disruption == 1
     assert second.reason is Reason.STORAGE_EXCEEDED and "raise the sizeLimit of volume scratch" in second.message
     counts = second.status.restarts
@@ -56,36 +56,36 @@ def test_storage_eviction_counts_once_its_cause_is_known() -> None:
 
 
 def test_repeated_storage_evictions_are_a_crash_loop() -> None:
-    job = Filling()
+    job = DiskFillingJob()
     for _ in range(3):
         assert job.status.state is not State.FAILED
-        job.fills_its_disk()
+        job.fill_disk()
     assert (job.status.state, job.status.reason) == (State.FAILED, "CrashLoop")
     assert "scratch" in job.status.message
 
 
 def test_other_evictions_do_not_count() -> None:
-    first, second = Filling().fills_its_disk(why="The node was low on resource: memory.")
+    first, second = DiskFillingJob().fill_disk(cause="The node was low on resource: memory.")
     assert first.reason is Reason.POD_DELETED and second.status.restarts.disruption == 1
 
 
 def test_eviction_of_an_older_pod_is_ignored() -> None:
     """The old pod object remains, but it does not explain the deletion of its replacement."""
-    job = Filling()
-    job.fills_its_disk()
+    job = DiskFillingJob()
+    job.fill_disk()
     job.status = job.status.model_copy(update={"failure_history": ()})  # Simulate pruning.
     old = pod(1, 1, phase="Failed", status_reason="Evicted", status_message=FULL)
-    plan = job.at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
+    plan = job.plan_at(pod(0), old, pod(1, 2, deleting=True), reports={0: trains(0, 2)}, after=60.0)
     assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
-    plan = job.at(pod(0), old, pod(1, 3), reports={0: quiet(0, 3)})
+    plan = job.plan_at(pod(0), old, pod(1, 3), reports={0: quiet(0, 3)})
     assert job.status.restarts.software == 1 and plan.reason is not Reason.STORAGE_EXCEEDED
 
 
 def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
-    job = Filling()
+    job = DiskFillingJob()
     crashed = FailureRecord(
         at="2026-11-30T11:59:00Z", reason="RankFailed", fingerprint="x", counts_toward_limit=True, step=9, slot=1
     )
     job.status = job.status.model_copy(update={"failure_history": (crashed,)})
-    _, second = job.fills_its_disk()
+    _, second = job.fill_disk()
     assert second.reason is Reason.STORAGE_EXCEEDED

@@ -36,8 +36,8 @@ from tests.support.builders import (
 HOUR = 3600
 
 
-def node(name: str, *likeness: str) -> Node:
-    return Node(name=name, ready=True, unreachable=False, likeness=likeness)
+def node(name: str, *traits: str) -> Node:
+    return Node(name=name, ready=True, unreachable=False, likeness=traits)
 
 
 @dataclass
@@ -49,23 +49,23 @@ class Job:
     pods: tuple[Pod, ...] = (pod(0), pod(1))
     avoid_nodes: tuple[str, ...] = ()
 
-    def at(self, seconds: float, *reports: Any) -> Plan:
-        of = replace(job(self.status), avoid_nodes=self.avoid_nodes)
-        seen = world(
-            of,
+    def plan_at(self, seconds: float, *reports: Any) -> Plan:
+        base = replace(job(self.status), avoid_nodes=self.avoid_nodes)
+        observed = world(
+            base,
             self.pods,
             dict(enumerate(reports)),
             nodes={name: node(name, "gpu") for name in ("node0", "node1")},
-            free_nodes={one.name: one for one in self.free},
+            free_nodes={item.name: item for item in self.free},
         )
-        plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
+        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds)))
         self.status = JobStatus.model_validate(plan.status.to_json())
         return plan
 
-    def fails(self, seconds: float, slot: int = 1, step: int = 17, exit_code: int = -9, cause: str = "") -> Plan:
+    def fail_rank(self, seconds: float, slot: int = 1, step: int = 17, exit_code: int = -9, cause: str = "") -> Plan:
         """Fail a rank of the slot and return the resulting plan."""
         number = self.status.attempt
-        why = AgentFailure(
+        detail = AgentFailure(
             reason="RankExited",
             message="",
             rank=slot,
@@ -73,35 +73,35 @@ class Job:
             at_seconds_ago=0.1,
             kind=classify_error(cause),
         )
-        dead = ended(slot, exit_code, number, step, failure=why)
-        reports = [dead if one == slot else trains(one, number, step) for one in (0, 1)]
-        return self.at(seconds, *reports)
+        dead = ended(slot, exit_code, number, step, failure=detail)
+        reports = [dead if item == slot else trains(item, number, step) for item in (0, 1)]
+        return self.plan_at(seconds, *reports)
 
-    def can_not_restore(self, step: int, *slots: int) -> Plan:
+    def fail_restore(self, step: int, *slots: int) -> Plan:
         """Fail the restore of checkpoint `step` in `slots`, by default slot 1. The other slots start training."""
         number = self.status.attempt
         failed = RestoreFailure(checkpoint=checkpoint(step), message="rank-00001 fails its checksum")
-        reports = [trains(one, number, step) for one in (0, 1)]
+        reports = [trains(item, number, step) for item in (0, 1)]
         for slot in slots or (1,):
             reports[slot] = quiet(slot, number, restore_failed=failed)
-        self.goes_on(0)
-        return self.at(100 - step, *reports)
+        self.start_ranks(0)
+        return self.plan_at(100 - step, *reports)
 
     def quarantined(self) -> list[int]:
         return [bad.step for bad in self.status.quarantined]
 
-    def goes_on(self, seconds: float) -> None:
+    def start_ranks(self, seconds: float) -> None:
         self.status = self.status.model_copy(update={"ranks_started": True, "state": State.RUNNING})
 
-    def fails_twice(self, *slots: int, between: float = 60.0, **how: Any) -> Plan:
+    def fail_repeatedly(self, *slots: int, between: float = 60.0, **how: Any) -> Plan:
         *before, last = slots
         for step, slot in enumerate(before, 17):
-            self.fails(0, slot, step=step, **how)
-            self.goes_on(1)
-        return self.fails(between, last, step=17 + len(before), **how)
+            self.fail_rank(0, slot, step=step, **how)
+            self.start_ranks(1)
+        return self.fail_rank(between, last, step=17 + len(before), **how)
 
-    def avoided(self) -> dict[str, bool]:
-        return {one.node: one.required for one in self.status.excluded_nodes}
+    def exclusions(self) -> dict[str, bool]:
+        return {item.node: item.required for item in self.status.excluded_nodes}
 
 
 def deleted(plan: Plan) -> list[str]:
@@ -109,36 +109,36 @@ def deleted(plan: Plan) -> list[str]:
 
 
 def test_two_consecutive_failures_exclude_the_node() -> None:
-    one = Job()
-    assert "another node" not in one.fails(0).message and one.avoided() == {}
-    one.goes_on(1)
-    plan = one.fails(60, step=18)
+    simulated = Job()
+    assert "another node" not in simulated.fail_rank(0).message and simulated.exclusions() == {}
+    simulated.start_ranks(1)
+    plan = simulated.fail_rank(60, step=18)
     assert plan.message.endswith(
         "after step 18. The previous failure was also on node node1, so its pods are moving to another node."
     )
-    assert one.status.last_failure is not None and one.status.last_failure.message == plan.message
-    assert one.avoided() == {"node1": True} and one.status.attempt == 3
-    assert deleted(one.at(61, quiet(0, 3), quiet(1, 3))) == ["tiny-1-1"], "the pod of the other node stays"
-    one.pods = (pod(0),)
-    plan = one.at(62, quiet(0, 3))
+    assert simulated.status.last_failure is not None and simulated.status.last_failure.message == plan.message
+    assert simulated.exclusions() == {"node1": True} and simulated.status.attempt == 3
+    assert deleted(simulated.plan_at(61, quiet(0, 3), quiet(1, 3))) == ["tiny-1-1"], "the pod of the other node stays"
+    simulated.pods = (pod(0),)
+    plan = simulated.plan_at(62, quiet(0, 3))
     assert [action.slot for action in plan.actions if isinstance(action, CreatePod)] == [1]
 
 
 def test_restore_failure_on_all_nodes_excludes_none() -> None:
-    one = Job()
-    one.can_not_restore(30, 0, 1)
-    one.can_not_restore(20, 0, 1)
-    assert (one.quarantined(), one.avoided()) == ([30, 20], {})
+    simulated = Job()
+    simulated.fail_restore(30, 0, 1)
+    simulated.fail_restore(20, 0, 1)
+    assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {})
 
 
 def test_two_restore_failures_on_one_node_lift_the_quarantine() -> None:
     """A single restore failure quarantines the checkpoint, regardless of other failures on that node."""
-    one = Job()
-    one.fails(0, step=35)
-    one.can_not_restore(30)
-    assert (one.quarantined(), one.avoided()) == ([30], {})
-    plan = one.can_not_restore(20)
-    assert (one.quarantined(), one.avoided()) == ([], {"node1": True})
+    simulated = Job()
+    simulated.fail_rank(0, step=35)
+    simulated.fail_restore(30)
+    assert (simulated.quarantined(), simulated.exclusions()) == ([30], {})
+    plan = simulated.fail_restore(20)
+    assert (simulated.quarantined(), simulated.exclusions()) == ([], {"node1": True})
     assert plan.message.endswith(
         "node1 also failed to restore the previous checkpoint. Both will be retried on another node."
     )
@@ -146,24 +146,24 @@ def test_two_restore_failures_on_one_node_lift_the_quarantine() -> None:
 
 def test_restore_failure_on_a_second_node_quarantines_the_checkpoint() -> None:
     """The checkpoint is not tried a third time, and the second node is not excluded."""
-    one = Job(free=(node("spare", "gpu"), node("another", "gpu")))
+    simulated = Job(free=(node("spare", "gpu"), node("another", "gpu")))
     for step in (30, 20):
-        one.can_not_restore(step)
-    one.pods = (pod(0), pod(1, 2, node="spare"))
+        simulated.fail_restore(step)
+    simulated.pods = (pod(0), pod(1, 2, node="spare"))
     for step in (30, 20):
-        one.can_not_restore(step)
-    assert (one.quarantined(), one.avoided()) == ([30, 20], {"node1": True})
+        simulated.fail_restore(step)
+    assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {"node1": True})
 
 
 def test_quarantine_remains_when_no_other_node_is_free() -> None:
-    one = Job(free=())
+    simulated = Job(free=())
     for step in (30, 20):
-        one.can_not_restore(step)
-    assert (one.quarantined(), one.avoided()) == ([30, 20], {})
+        simulated.fail_restore(step)
+    assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {})
 
 
 @pytest.mark.parametrize(
-    ("why", "one", "slots", "between"),
+    ("detail", "simulated", "slots", "between"),
     [
         ("failures on different nodes", Job(), (1, 0), 60),
         ("another node failed in between", Job(), (1, 0, 1), 60),
@@ -174,15 +174,15 @@ def test_quarantine_remains_when_no_other_node_is_free() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_node_is_not_excluded(why: str, one: Job, slots: tuple[int, ...], between: float) -> None:
-    one.fails_twice(*slots, between=between)
-    assert one.avoided() == {}, why
+def test_node_is_not_excluded(why: str, simulated: Job, slots: tuple[int, ...], between: float) -> None:
+    simulated.fail_repeatedly(*slots, between=between)
+    assert simulated.exclusions() == {}, why
 
 
 def test_stop_signal_does_not_exclude_the_node() -> None:
-    one = Job()
-    one.fails_twice(1, 1, exit_code=75)
-    assert one.avoided() == {}
+    simulated = Job()
+    simulated.fail_repeatedly(1, 1, exit_code=75)
+    assert simulated.exclusions() == {}
 
 
 @pytest.mark.parametrize(
@@ -194,55 +194,58 @@ def test_stop_signal_does_not_exclude_the_node() -> None:
     ],
 )
 def test_out_of_memory_text_never_excludes_a_node(cause: str) -> None:
-    one = Job()
-    one.fails_twice(1, 1, exit_code=1, cause=cause)
-    assert one.avoided() == {}
+    simulated = Job()
+    simulated.fail_repeatedly(1, 1, exit_code=1, cause=cause)
+    assert simulated.exclusions() == {}
 
 
 def test_exclusion_is_relaxed_when_the_pod_is_unschedulable() -> None:
     """The free node may be too small, or another workload may have taken it."""
-    one = Job()
-    one.fails_twice(1, 1)
+    simulated = Job()
+    simulated.fail_repeatedly(1, 1)
     made = NOW + timedelta(seconds=62)
     waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made)
-    one.pods = (pod(0), waiting)
-    early = one.at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
-    assert early.reason == "Unschedulable" and one.avoided() == {"node1": True}
-    plan = one.at(62 + UNSCHEDULABLE_SECONDS, quiet(0, 3))
+    simulated.pods = (pod(0), waiting)
+    early = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
+    assert early.reason == "Unschedulable" and simulated.exclusions() == {"node1": True}
+    plan = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS, quiet(0, 3))
     assert (
         plan.message
         == "Pod tiny-1-2 cannot be scheduled on any other node. Allowing node1 again despite earlier failures."
     )
-    assert one.avoided() == {"node1": False} and plan.urgent
-    assert deleted(one.at(74, quiet(0, 3))) == ["tiny-1-2"]
-    one.pods = (pod(0), pod(1, 3))
-    assert deleted(one.at(76, quiet(0, 3), quiet(1, 3))) == [], "the pod may return to its old node"
-    one.goes_on(77)
-    one.fails(90, step=19)
-    one.goes_on(91)
-    one.fails(95, step=20)
-    assert one.avoided() == {"node1": False}, "the exclusion stays relaxed until it expires"
+    assert simulated.exclusions() == {"node1": False} and plan.urgent
+    assert deleted(simulated.plan_at(74, quiet(0, 3))) == ["tiny-1-2"]
+    simulated.pods = (pod(0), pod(1, 3))
+    assert deleted(simulated.plan_at(76, quiet(0, 3), quiet(1, 3))) == [], "the pod may return to its old node"
+    simulated.start_ranks(77)
+    simulated.fail_rank(90, step=19)
+    simulated.start_ranks(91)
+    simulated.fail_rank(95, step=20)
+    assert simulated.exclusions() == {"node1": False}, "the exclusion stays relaxed until it expires"
 
 
 def test_manual_exclusion_is_never_relaxed() -> None:
-    one = Job(status=status(State.PENDING, ranks_started=False), avoid_nodes=("node1",))
-    one.pods = (pod(0), pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW))
-    assert one.at(HOUR, quiet(0, 1)).reason == "Unschedulable"
+    simulated = Job(status=status(State.PENDING, ranks_started=False), avoid_nodes=("node1",))
+    simulated.pods = (
+        pod(0),
+        pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW),
+    )
+    assert simulated.plan_at(HOUR, quiet(0, 1)).reason == "Unschedulable"
 
 
 def test_exclusion_expires_after_a_day() -> None:
-    one = Job()
-    one.fails_twice(1, 1)
-    one.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
-    one.goes_on(61)
-    one.at(60 + EXCLUSION_SECONDS - 1, trains(0, 3), trains(1, 3))
-    assert one.avoided() == {"node1": True}
-    plan = one.at(60 + EXCLUSION_SECONDS + 1, trains(0, 3), trains(1, 3))
-    assert one.avoided() == {} and plan.actions == ()
+    simulated = Job()
+    simulated.fail_repeatedly(1, 1)
+    simulated.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
+    simulated.start_ranks(61)
+    simulated.plan_at(60 + EXCLUSION_SECONDS - 1, trains(0, 3), trains(1, 3))
+    assert simulated.exclusions() == {"node1": True}
+    plan = simulated.plan_at(60 + EXCLUSION_SECONDS + 1, trains(0, 3), trains(1, 3))
+    assert simulated.exclusions() == {} and plan.actions == ()
 
 
 @pytest.mark.parametrize(
-    ("here", "other", "leaves"),
+    ("here", "other", "excluded"),
     [
         (("broken:NoSchedule", "gpu"), ("gpu",), True),
         (("team:NoSchedule", "gpu"), ("team:NoSchedule", "gpu"), True),
@@ -255,40 +258,42 @@ def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
     here: tuple[str, ...], other: tuple[str, ...], leaves: bool
 ) -> None:
     """A health checker may have added a taint to the node with the broken GPU."""
-    of = world(job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)})
+    base = world(
+        job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)}
+    )
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert decide_exclusion(of, of.job.status, broken).excluded == leaves
+    assert decide_exclusion(base, base.job.status, broken).excluded == leaves
 
 
 def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
-    def seen(*free: str) -> tuple[World, JobStatus]:
-        avoided = tuple(
+    def observed(*free: str) -> tuple[World, JobStatus]:
+        exclusions = tuple(
             ExcludedNode(node=name, message="", until="2099-01-01T00:00:00Z", reason=reason)
             for name, reason in (("bad", ExclusionReason.REPEATED_FAILURES), ("back", ExclusionReason.POD_LOST))
         )
-        of = world(
-            job(status(State.RUNNING, excluded_nodes=avoided)),
+        base = world(
+            job(status(State.RUNNING, excluded_nodes=exclusions)),
             (pod(0), pod(1)),
             nodes={"node1": node("node1")},
             free_nodes={name: node(name) for name in free},
         )
-        return of, of.job.status
+        return base, base.job.status
 
     lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", message="", fingerprint="")
-    after = decide_exclusion(*seen("bad", "back"), lost).status
-    assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
-    after = decide_exclusion(*seen("bad"), lost).status
-    assert {one.node: one.required for one in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
+    after = decide_exclusion(*observed("bad", "back"), lost).status
+    assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
+    after = decide_exclusion(*observed("bad"), lost).status
+    assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
         "the lost node may return before the failing one is repaired"
     )
 
 
-@pytest.mark.parametrize(("faults", "leaves"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
+@pytest.mark.parametrize(("faults", "excluded"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
 def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], leaves: bool) -> None:
     spare = pod(SPARE, 3, name="tiny-spare-3", node="warm")
     nodes = {name: node(name, "gpu") for name in ("node0", "node1", "warm")}
-    of = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)
-    said = replace(of.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
-    of = replace(of, agents={**of.agents, spare.uid: said})
+    base = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)
+    agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
+    base = replace(base, agents={**base.agents, spare.uid: agent})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert decide_exclusion(of, of.job.status, broken).excluded is leaves
+    assert decide_exclusion(base, base.job.status, broken).excluded is leaves

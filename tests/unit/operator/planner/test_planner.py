@@ -33,46 +33,46 @@ from tests.support.builders import (
     world,
 )
 from tests.unit.operator.planner_cases import completion, divergence, recovery, running, spares, startup, user_requests
-from tests.unit.operator.planner_cases.fixtures import FIRST, HEALTHY, Row
+from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case
 
-ROWS = (
-    *startup.ROWS,
-    *running.ROWS,
-    *recovery.ROWS,
-    *spares.ROWS,
-    *completion.ROWS,
-    *user_requests.ROWS,
-    *divergence.ROWS,
+CASES = (
+    *startup.CASES,
+    *running.CASES,
+    *recovery.CASES,
+    *spares.CASES,
+    *completion.CASES,
+    *user_requests.CASES,
+    *divergence.CASES,
 )
 
 
-def wrong(row: Row) -> str | None:
+def find_mismatch(case: Case) -> str | None:
     """Describe how the plan differs from what the case expects, or return None if it matches."""
     try:
-        plan = planner.plan(row.world)
+        plan = planner.plan(case.world)
     except (StopIteration, KeyError) as error:
         return f"no plan: {error!r}"
-    if plan.reason is not row.reason:
+    if plan.reason is not case.reason:
         return f"{plan.reason}: {plan.message}"
-    return None if row.check(plan) else f"check failed: {plan.message} {plan.actions} {plan.status.state}"
+    return None if case.check(plan) else f"check failed: {plan.message} {plan.actions} {plan.status.state}"
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_case(row: Row) -> None:
-    assert wrong(row) is None
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_case(case: Case) -> None:
+    assert find_mismatch(case) is None
 
 
 @pytest.mark.parametrize("rule", list(dict.fromkeys(chain(*planner.RULES.values()))), ids=lambda rule: rule.__name__)
 def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -> None:
     for phase, rules in planner.RULES.items():
         monkeypatch.setitem(planner.RULES, phase, tuple(other for other in rules if other is not rule))
-    assert any(wrong(row) for row in ROWS)
+    assert any(find_mismatch(case) for case in CASES)
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_plan_preserves_counters_and_the_committed_checkpoint(row: Row) -> None:
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_plan_preserves_counters_and_the_committed_checkpoint(case: Case) -> None:
     """Attempt and incarnation numbers never decrease, and the last committed checkpoint is never cleared."""
-    before, after = row.world.job.status, planner.plan(row.world).status
+    before, after = case.world.job.status, planner.plan(case.world).status
     assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation
     assert before.last_committed is None or after.last_committed is not None
 
@@ -81,7 +81,7 @@ def test_planning_is_deterministic() -> None:
     assert planner.plan(HEALTHY) == planner.plan(HEALTHY)
 
 
-def work(world: World) -> int:
+def count_instructions(world: World) -> int:
     """Count the bytecode instructions of one planner pass, as a machine-independent measure of its cost."""
     count = 0
 
@@ -100,26 +100,26 @@ def work(world: World) -> int:
     return count
 
 
-def many(situation: str, nodes: int) -> World:
-    pods, reports, now = [*map(pod, range(nodes))], {slot: trains(slot) for slot in range(nodes)}, status()
+def large_world(situation: str, nodes: int) -> World:
+    pods, reports, persisted = [*map(pod, range(nodes))], {slot: trains(slot) for slot in range(nodes)}, status()
     match situation:
         case "created":
-            now, pods = FIRST, []
+            persisted, pods = NEW_STATUS, []
         case "starting ranks":
-            now = restarting(last_committed=committed(10))
+            persisted = restarting(last_committed=committed(10))
             reports = {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}
         case "a rank dies":
             reports[1] = ended(1, -9)
         case "half are lost":
             pods = pods[::2]
-    here = {one.slot: reports[one.slot] for one in pods}
-    return world(job(now, nodes=nodes), tuple(pods), here)
+    present = {item.slot: reports[item.slot] for item in pods}
+    return world(job(persisted, nodes=nodes), tuple(pods), present)
 
 
 @pytest.mark.parametrize("situation", ["created", "starting ranks", "training", "a rank dies", "half are lost"])
 def test_planning_cost_is_linear_in_the_pod_count(situation: str) -> None:
     """A job can have 4096 pods, so a quadratic pass would block all jobs for seconds."""
-    assert work(many(situation, 256)) <= 4 * work(many(situation, 64))
+    assert count_instructions(large_world(situation, 256)) <= 4 * count_instructions(large_world(situation, 64))
 
 
 def test_highest_step_is_the_one_that_all_ranks_completed() -> None:
@@ -137,30 +137,32 @@ def test_old_peer_report_does_not_lower_the_highest_step() -> None:
 def test_pods_stay_ready_while_agents_reconnect() -> None:
     ready = next(c for c in planner.plan(HEALTHY).status.conditions if c.type == "PodsReady")
     before = status(conditions=(ready,))
-    deaf = world(job(before), PODS, {}, hub_started_seconds_ago=2.0)
-    assert ready in planner.plan(deaf).status.conditions
-    later = replace(deaf, hub_started_seconds_ago=60.0)
+    reconnecting = world(job(before), PODS, {}, hub_started_seconds_ago=2.0)
+    assert ready in planner.plan(reconnecting).status.conditions
+    later = replace(reconnecting, hub_started_seconds_ago=60.0)
     assert ready not in planner.plan(later).status.conditions
 
 
 def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:
     """There are more attempts than the status has lineage entries. Each loses a pod before it commits a checkpoint."""
-    now = restarting(last_committed=committed(20))
+    persisted = restarting(last_committed=committed(20))
     for number in range(2, 40):
         run = run_state(number, manifests=(checkpoint(20),), attempts=(Attempt(attempt=1),))
-        released = planner.plan(world(job(now), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
-        assert (released.reason, released.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
-        told = released.directives["pod-0-0"].lineage
-        assert filter_by_lineage([checkpoint(20)], number, told) == [checkpoint(20)], "agents see it on the lineage"
-        lost = planner.plan(world(job(released.status), (pod(0),), {0: trains(0, number, 21)}))
+        started = planner.plan(world(job(persisted), PODS, {0: quiet(0, number, run=run), 1: quiet(1, number)}))
+        assert (started.reason, started.status.restored) == (Reason.RESTORING, CheckpointRef(step=20, attempt=1))
+        lineage = started.directives["pod-0-0"].lineage
+        assert filter_by_lineage([checkpoint(20)], number, lineage) == [checkpoint(20)], "agents see it on the lineage"
+        lost = planner.plan(world(job(started.status), (pod(0),), {0: trains(0, number, 21)}))
         assert lost.reason is Reason.POD_DELETED
-        now = lost.status
+        persisted = lost.status
 
 
 def test_new_job_fails_if_the_checkpoints_of_its_run_were_deleted() -> None:
     """The remaining attempt records prove that checkpoints once existed."""
     run = {"attempts": (Attempt(attempt=3),), "owner": None}
-    numbered = planner.plan(world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})).status
+    numbered = planner.plan(
+        world(job(NEW_STATUS), PODS, {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)})
+    ).status
     assert (numbered.attempt, numbered.ranks_started) == (4, False)
     plan = planner.plan(world(job(numbered), PODS, {0: quiet(0, 4, run=run_state(4, **run)), 1: quiet(1, 4)}))
     assert (plan.reason, plan.status.state) == (Reason.CHECKPOINTS_LOST, State.FAILED)

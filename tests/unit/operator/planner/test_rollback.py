@@ -27,10 +27,10 @@ from tests.support.builders import (
     run_state,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import FIRST
+from tests.unit.operator.planner_cases.fixtures import NEW_STATUS
 
 SKIP = Skip(first=160, end=272, rate_factor=0.5)
-WENT_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(90, 1), skips=(SKIP,))
+ROLLED_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(90, 1), skips=(SKIP,))
 TO_90 = restarting(
     3,
     2,
@@ -48,52 +48,52 @@ TO_90 = restarting(
 )
 
 
-def starts(status: JobStatus, held: tuple[CheckpointId, ...], **run: Any) -> Plan:
+def plan_start(status: JobStatus, snapshots: tuple[CheckpointId, ...], **run: Any) -> Plan:
     """Plan the start of an attempt when both pods have the given snapshots."""
-    quiet_ones = {
-        0: quiet(0, status.attempt, local_checkpoints=held, run=run_state(status.attempt, **run)),
-        1: quiet(1, status.attempt, local_checkpoints=held),
+    reports = {
+        0: quiet(0, status.attempt, local_checkpoints=snapshots, run=run_state(status.attempt, **run)),
+        1: quiet(1, status.attempt, local_checkpoints=snapshots),
     }
-    of = job(status, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
-    return planner.plan(world(of, PODS, quiet_ones))
+    test_job = job(status, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
+    return planner.plan(world(test_job, PODS, reports))
 
 
-@pytest.mark.parametrize(("kept", "step"), [((100, 80), 80), ((100,), 100)])
+@pytest.mark.parametrize(("retained", "step"), [((100, 80), 80), ((100,), 100)])
 def test_resubmitted_job_inherits_the_rollback(kept: tuple[int, ...], step: int) -> None:
     """The previous job committed no checkpoint after the rollback."""
     run: dict[str, Any] = {
         "owner": Owner(uid="old", namespace="team", cluster=CLUSTER, attempt=2),
-        "attempts": (Attempt(attempt=1), WENT_BACK),
-        "manifests": tuple(checkpoint(one) for one in kept),
+        "attempts": (Attempt(attempt=1), ROLLED_BACK),
+        "manifests": tuple(checkpoint(number) for number in kept),
     }
-    of = job(FIRST, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
-    seen = {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)}
-    numbered = planner.plan(world(of, PODS, seen, owner_alive=False)).status
+    test_job = job(NEW_STATUS, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
+    reported = {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)}
+    numbered = planner.plan(world(test_job, PODS, reported, owner_alive=False)).status
     assert (numbered.attempt, numbered.parent) == (3, 2)
-    plan = starts(numbered, (), **(run | {"owner": Owner(uid=job().uid, cluster=CLUSTER, attempt=3)}))
+    plan = plan_start(numbered, (), **(run | {"owner": Owner(uid=job().uid, cluster=CLUSTER, attempt=3)}))
     assert plan.status.restored == CheckpointRef(step=step, attempt=1), plan.message
     assert plan.status.lineage[-1].skips == (SkippedSamples(first=160, end=272, rate_factor=0.5),)
 
 
 def test_attempt_number_with_uploaded_shards_is_not_reused() -> None:
     """The old shards would be mistaken for those of the new attempt."""
-    seen = run_state(0, owner=None, attempts=(Attempt(attempt=1),), manifests=(checkpoint(10),), highest_attempt=5)
-    of = job(FIRST, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
-    assert planner.plan(world(of, PODS, {0: quiet(0, 0, run=seen), 1: quiet(1, 0)})).status.attempt == 6
+    reported = run_state(0, owner=None, attempts=(Attempt(attempt=1),), manifests=(checkpoint(10),), highest_attempt=5)
+    test_job = job(NEW_STATUS, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
+    assert planner.plan(world(test_job, PODS, {0: quiet(0, 0, run=reported), 1: quiet(1, 0)})).status.attempt == 6
 
 
 def test_restart_does_not_wait_for_an_abandoned_checkpoint() -> None:
-    plan = starts(TO_90, (checkpoint(90),), store=StoreState.UNREACHABLE, message="timeout")
+    plan = plan_start(TO_90, (checkpoint(90),), store=StoreState.UNREACHABLE, message="timeout")
     assert plan.status.restored == CheckpointRef(step=90, attempt=1) and plan.status.ranks_started
 
 
 def test_abandoned_checkpoint_is_the_last_resort() -> None:
-    plan = starts(TO_90, (), manifests=(checkpoint(100),))
+    plan = plan_start(TO_90, (), manifests=(checkpoint(100),))
     assert plan.status.restored == CheckpointRef(step=100, attempt=1), plan.message
     assert plan.message.endswith("The job had rolled back past this checkpoint, but no older one remains.")
 
 
 def test_corrupt_snapshot_without_any_commit_restarts_from_zero() -> None:
     damaged = Quarantined(step=17, attempt=1, message="the peer replica fails its checksum")
-    plan = starts(restarting(2, 1, quarantined=(damaged,)), ())
+    plan = plan_start(restarting(2, 1, quarantined=(damaged,)), ())
     assert plan.reason is Reason.NO_CHECKPOINT_YET and plan.status.ranks_started

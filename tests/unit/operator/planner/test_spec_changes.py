@@ -26,7 +26,7 @@ from tests.support.builders import (
     trains,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import ledger
+from tests.unit.operator.planner_cases.fixtures import make_history
 
 
 def test_pod_template_change_resets_phase_durations() -> None:
@@ -37,28 +37,28 @@ def test_pod_template_change_resets_phase_durations() -> None:
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.CRASH_LOOP), ("11:59", Reason.RANK_KILLED)])
 def test_resume_resets_crash_loop_detection(started_at: str, reason: Reason) -> None:
     """The job fails twice before the suspension and once after it."""
-    before = ledger(17, 17, fingerprint="signal 9")
-    now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
+    before = make_history(17, 17, fingerprint="signal 9")
+    persisted = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
     killed = {0: trains(0, 3, 17), 1: ended(1, -9, 3, 17)}
-    found = planner.plan(world(job(now), PODS, killed))
-    fingerprint = found.status.failure_history[-1].fingerprint
-    again = now.model_copy(update={"failure_history": ledger(17, 17, fingerprint=fingerprint)})
+    plan = planner.plan(world(job(persisted), PODS, killed))
+    fingerprint = plan.status.failure_history[-1].fingerprint
+    again = persisted.model_copy(update={"failure_history": make_history(17, 17, fingerprint=fingerprint)})
     assert planner.plan(world(job(again), PODS, killed)).reason is reason
 
 
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.DIVERGED), ("11:59", Reason.ROLLED_BACK)])
 def test_resume_resets_the_rollback_limit(started_at: str, reason: Reason) -> None:
     """The job rolled back twice before the user lowered its learning rate."""
-    before = ledger(17, 17, reason="RolledBack")
-    now = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
-    asks = trains(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
-    assert planner.plan(world(job(now), PODS, {0: asks, 1: trains(1, 3, 17)})).reason is reason
+    before = make_history(17, 17, reason="RolledBack")
+    persisted = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
+    diverged = trains(0, 3, 17, rollback=Rollback(to_step=10, message="losses went bad"))
+    assert planner.plan(world(job(persisted), PODS, {0: diverged, 1: trains(1, 3, 17)})).reason is reason
 
 
 def test_pending_rollback_survives_suspension() -> None:
     skip = Skip(first=160, end=272)
-    asks = trains(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
-    plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: asks, 1: trains(1, 1, 17)}))
+    diverged = trains(0, 1, 17, rollback=Rollback(to_step=10, message="losses went bad", skip=skip))
+    plan = planner.plan(world(job(status(), runPolicy={"suspend": True}), PODS, {0: diverged, 1: trains(1, 1, 17)}))
     back = PendingRollback(to_step=10, skip=SkippedSamples(first=160, end=272))
     assert plan.status.state is State.SUSPENDING and plan.status.rollback == back
     resumed = planner.plan(world(job(plan.status.model_copy(update={"state": State.SUSPENDED})), ()))
@@ -71,19 +71,19 @@ def test_resume_resets_the_restart_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    ("failing_seconds", "goes_on", "go"),
+    ("failing_seconds", "progressing", "deleted"),
     [(0.0, False, False), (299.0, False, False), (301.0, False, True), (301.0, True, False)],
 )
 def test_suspension_waits_for_a_large_upload(failing_seconds: float, goes_on: bool, go: bool) -> None:
     """The pods stay past the normal timeout unless the upload fails without progress."""
     upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=goes_on)
-    held = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
+    reports = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
-    plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, held))
+    plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, reports))
     assert any(isinstance(action, DeletePod) for action in plan.actions) is go
-    of = world(job(stops, runPolicy={"suspend": True}), PODS, held)
-    unheard = planner.plan(replace(of, agents={}, hub_started_seconds_ago=1.0))
-    assert not any(isinstance(action, DeletePod) for action in unheard.actions), "a new operator does not know yet"
+    base = world(job(stops, runPolicy={"suspend": True}), PODS, reports)
+    reconnecting = planner.plan(replace(base, agents={}, hub_started_seconds_ago=1.0))
+    assert not any(isinstance(action, DeletePod) for action in reconnecting.actions), "a new operator does not know yet"
 
 
 @pytest.mark.parametrize(
@@ -95,24 +95,31 @@ def test_startup_deadline_applies_only_before_the_first_progress(highest_step: i
     resumed = JobStatus(
         state=State.PENDING, reason="Resumed", attempt=7, highest_step=highest_step, start_time="2026-11-30T11:00:00Z"
     )
-    of = job(resumed, runPolicy={"startupDeadlineSeconds": 60})
-    assert planner.plan(world(of, pods, {})).reason is reason
+    base = job(resumed, runPolicy={"startupDeadlineSeconds": 60})
+    assert planner.plan(world(base, pods, {})).reason is reason
 
 
-def ignored(of: Any) -> str:
+def ignored(base: Any) -> str:
     """Return the message of the SpecIgnored condition, or an empty string if it is not set."""
-    conditions = planner.plan(world(of, PODS, {slot: trains(slot) for slot in (0, 1)})).status.conditions
-    return next((one.message for one in conditions if one.type == "SpecIgnored" and one.status == "True"), "")
+    conditions = planner.plan(world(base, PODS, {slot: trains(slot) for slot in (0, 1)})).status.conditions
+    return next(
+        (
+            condition.message
+            for condition in conditions
+            if condition.type == "SpecIgnored" and condition.status == "True"
+        ),
+        "",
+    )
 
 
 def test_ignored_spec_changes_are_reported() -> None:
-    made = job(status())
-    as_made = status(pod_template_hash=pod_template_hash(made))
-    assert ignored(replace(made, status=as_made)) == ""
-    mistaken = replace(made, status=as_made, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
-    assert ignored(mistaken) == "avoid-nodes: no blanks."
-    changed = job(as_made, podTemplate={"spec": {"priorityClassName": "high"}})
+    original = job(status())
+    recorded = status(pod_template_hash=pod_template_hash(original))
+    assert ignored(replace(original, status=recorded)) == ""
+    invalid = replace(original, status=recorded, problems=((Reason.INVALID_SPEC, "avoid-nodes: no blanks"),))
+    assert ignored(invalid) == "avoid-nodes: no blanks."
+    changed = job(recorded, podTemplate={"spec": {"priorityClassName": "high"}})
     assert ignored(changed).startswith("podTemplate was changed on a running job")
     resumed = restarting(pod_template_hash=None)
     plan = planner.plan(world(job(resumed), PODS, {slot: quiet(slot, 2) for slot in (0, 1)}))
-    assert all(one.type != "SpecIgnored" for one in plan.status.conditions)
+    assert all(condition.type != "SpecIgnored" for condition in plan.status.conditions)

@@ -4,20 +4,20 @@ from ciuic_api.reasons import Reason
 from ciuic_operator.core.model import DeleteJob, Node
 from tests.support.builders import PODS, JobStatus, State, committed, ended, job, pod, restarting, status, trains, world
 from tests.unit.operator.planner_cases.fixtures import (
-    ELSEWHERE,
-    Row,
+    MISMATCHED_PODS,
+    Case,
+    all_of,
     attempt,
     deletes,
-    every,
-    in_two,
-    never_out,
+    message_contains,
     no_action,
-    says,
+    second_attempt_reports,
+    stuck_at_exit,
 )
 
-ROWS: tuple[Row, ...] = (
+CASES: tuple[Case, ...] = (
     # Completion
-    Row(
+    Case(
         "all ranks exit successfully",
         world(
             job(status(last_committed=committed(100))),
@@ -25,9 +25,9 @@ ROWS: tuple[Row, ...] = (
             {0: ended(0, 0, step=100, uploads_done=True), 1: ended(1, 0, step=100, uploads_done=True)},
         ),
         Reason.COMPLETED,
-        every(lambda p: p.status.state is State.COMPLETE and all(d.finish for d in p.directives.values())),
+        all_of(lambda p: p.status.state is State.COMPLETE and all(d.finish for d in p.directives.values())),
     ),
-    Row(
+    Case(
         "an incomplete final checkpoint causes a restart",
         world(
             job(status(last_committed=committed(90))),
@@ -35,9 +35,9 @@ ROWS: tuple[Row, ...] = (
             {0: ended(0, 0, step=100, uploads_done=True), 1: ended(1, 0, step=100, uploads_done=True)},
         ),
         Reason.CHECKPOINT_INCOMPLETE,
-        every(attempt(2, False, State.RESTARTING), says("after step 100", "at step 90")),
+        all_of(attempt(2, False, State.RESTARTING), message_contains("after step 100", "at step 90")),
     ),
-    Row(
+    Case(
         "completion waits for the final upload",
         world(
             job(status()),
@@ -45,51 +45,51 @@ ROWS: tuple[Row, ...] = (
             {0: ended(0, 0, step=100, uploads_done=False), 1: ended(1, 0, step=100, uploads_done=True)},
         ),
         Reason.TRAINING,
-        says("Uploading the final checkpoint"),
+        message_contains("Uploading the final checkpoint"),
     ),
-    Row(
+    Case(
         "a hang at exit after the final commit completes the job",
-        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: never_out(1)}),
+        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1)}),
         Reason.COMPLETED,
         lambda p: p.status.state is State.COMPLETE,
     ),
-    Row(
+    Case(
         "a rank may exit slowly within its timeout",
-        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: never_out(1, 500.0)}),
+        world(job(status(last_committed=committed(100))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1, 500.0)}),
         Reason.TRAINING,
-        every(no_action, attempt(1, True, State.RUNNING)),
+        all_of(no_action, attempt(1, True, State.RUNNING)),
     ),
-    Row(
+    Case(
         "a hang at exit before the final commit is a stall",
-        world(job(status(last_committed=committed(90))), PODS, {0: ended(0, 0, step=100), 1: never_out(1)}),
+        world(job(status(last_committed=committed(90))), PODS, {0: ended(0, 0, step=100), 1: stuck_at_exit(1)}),
         Reason.STALLED,
-        every(attempt(1, True, State.RUNNING), says("phase exit")),
+        all_of(attempt(1, True, State.RUNNING), message_contains("phase exit")),
     ),
-    Row(
+    Case(
         "a pod lost after the last step was committed",
         world(job(status(last_committed=committed(100))), (pod(0),), {0: ended(0, 0, step=100)}),
         Reason.COMPLETED,
         lambda p: p.status.state is State.COMPLETE,
     ),
-    Row(
+    Case(
         "a complete job is left alone",
         world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:50Z")), PODS, {}),
         Reason.COMPLETED,
         no_action,
     ),
-    Row(
+    Case(
         "lingering pods of a complete job are deleted",
         world(job(status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:00Z")), PODS, {}),
         Reason.COMPLETED,
         deletes("tiny-0-0", "tiny-1-1"),
     ),
-    Row(
+    Case(
         "a failed job is not restarted",
         world(job(status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:50Z")), (), {}),
         Reason.CRASH_LOOP,
         no_action,
     ),
-    Row(
+    Case(
         "a job is deleted after its TTL",
         world(
             job(
@@ -102,19 +102,19 @@ ROWS: tuple[Row, ...] = (
         Reason.COMPLETED,
         lambda p: DeleteJob() in p.actions,
     ),
-    Row(
+    Case(
         "a job being deleted",
         world(job(status(), deleting=True), (pod(0),), {}),
         Reason.POD_DELETED,
-        every(no_action, attempt(1, True, State.RUNNING), lambda p: not p.directives),
+        all_of(no_action, attempt(1, True, State.RUNNING), lambda p: not p.directives),
     ),
-    Row(
+    Case(
         "the active deadline is exceeded",
         world(job(status(), runPolicy={"activeDeadlineSeconds": 60}), PODS, {0: trains(0), 1: trains(1)}),
         Reason.DEADLINE_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
-    Row(
+    Case(
         "the startup deadline is exceeded",
         world(
             job(
@@ -125,25 +125,25 @@ ROWS: tuple[Row, ...] = (
             {},
         ),
         Reason.STARTUP_DEADLINE_EXCEEDED,
-        says("No node fits."),
+        message_contains("No node fits."),
     ),
     # Suspension
-    Row(
+    Case(
         "suspended before it ran",
         world(job(JobStatus(), runPolicy={"suspend": True})),
         Reason.SUSPENDED,
-        every(no_action, lambda p: p.status.state is State.SUSPENDED),
+        all_of(no_action, lambda p: p.status.state is State.SUSPENDED),
     ),
-    Row(
+    Case(
         "suspend stops gracefully",
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: trains(0), 1: trains(1)}),
         Reason.SUSPENDING,
-        every(
+        all_of(
             no_action,
             lambda p: all((d.stop, d.run, d.grace_seconds) == (True, False, 150) for d in p.directives.values()),
         ),
     ),
-    Row(
+    Case(
         "a pod on a lost node does not keep a job from being suspended",
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
@@ -153,7 +153,7 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDED,
         attempt(1, True, State.SUSPENDED),
     ),
-    Row(
+    Case(
         "suspension waits for a terminating pod",
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
@@ -163,7 +163,7 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDING,
         attempt(1, True, State.SUSPENDING),
     ),
-    Row(
+    Case(
         "the wait for a terminating pod times out",
         world(
             job(
@@ -176,7 +176,7 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDED,
         attempt(1, True, State.SUSPENDED),
     ),
-    Row(
+    Case(
         "training time does not count toward the suspension timeout",
         world(
             job(status(state_since="2026-11-30T10:00:00Z"), runPolicy={"suspend": True}),
@@ -186,7 +186,7 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDING,
         attempt(1, True, State.SUSPENDING),
     ),
-    Row(
+    Case(
         "suspension deletes pods after the uploads",
         world(
             job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}),
@@ -196,7 +196,7 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDING,
         deletes("tiny-0-0", "tiny-1-1"),
     ),
-    Row(
+    Case(
         "suspension keeps pods until the uploads finish",
         world(
             job(
@@ -209,25 +209,25 @@ ROWS: tuple[Row, ...] = (
         Reason.SUSPENDING,
         no_action,
     ),
-    Row(
+    Case(
         "suspension message while training",
         world(job(status(), runPolicy={"suspend": True}), PODS, {0: trains(0), 1: trains(1)}),
         Reason.SUSPENDING,
-        says("Writing and uploading a final checkpoint"),
+        message_contains("Writing and uploading a final checkpoint"),
     ),
-    Row(
+    Case(
         "suspension message before ranks start",
-        world(job(restarting(), runPolicy={"suspend": True}), PODS, in_two()),
+        world(job(restarting(), runPolicy={"suspend": True}), PODS, second_attempt_reports()),
         Reason.SUSPENDING,
-        says("No ranks are running. Deleting the pods."),
+        message_contains("No ranks are running. Deleting the pods."),
     ),
-    Row(
+    Case(
         "suspension message for a custom script",
         world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: trains(0)}),
         Reason.SUSPENDING,
-        says("Stopping the ranks"),
+        message_contains("Stopping the ranks"),
     ),
-    Row(
+    Case(
         "suspension message for a custom script with checkpoints",
         world(
             job(status(), command=["python", "x.py"], checkpoint={"path": "s3://ckpt/a"}, runPolicy={"suspend": True}),
@@ -235,9 +235,9 @@ ROWS: tuple[Row, ...] = (
             {0: trains(0)},
         ),
         Reason.SUSPENDING,
-        says("Writing and uploading a final checkpoint"),
+        message_contains("Writing and uploading a final checkpoint"),
     ),
-    Row(
+    Case(
         "suspension message after an upload timeout",
         world(
             job(
@@ -248,46 +248,52 @@ ROWS: tuple[Row, ...] = (
             {0: ended(0, 75), 1: ended(1, 75)},
         ),
         Reason.SUSPENDING,
-        every(says("was not uploaded to S3 within", "Deleting the pods without it"), deletes("tiny-0-0", "tiny-1-1")),
+        all_of(
+            message_contains("was not uploaded to S3 within", "Deleting the pods without it"),
+            deletes("tiny-0-0", "tiny-1-1"),
+        ),
     ),
-    Row(
+    Case(
         "suspension immediately deletes pods of another installation",
-        world(job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}), ELSEWHERE, {}),
+        world(job(status(State.SUSPENDING, reason="Suspending"), runPolicy={"suspend": True}), MISMATCHED_PODS, {}),
         Reason.SUSPENDING,
         deletes("tiny-0-0", "tiny-1-1"),
     ),
-    Row(
+    Case(
         "resumed as a new attempt",
         world(job(status(State.SUSPENDED, reason="Suspended")), (), {}),
         Reason.RESUMED,
-        every(attempt(2, False, State.PENDING), lambda p: p.status.parent == 1),
+        all_of(attempt(2, False, State.PENDING), lambda p: p.status.parent == 1),
     ),
     # Invalid specs
-    Row(
+    Case(
         "the watchdog label contradicts the spec",
         world(job(problems=((Reason.INVALID_SPEC, "both"),))),
         Reason.INVALID_SPEC,
         no_action,
     ),
-    Row(
+    Case(
         "the checkpoint path is missing",
         world(job(checkpoint={"run": "team/tiny"})),
         Reason.INVALID_SPEC,
-        every(no_action, says("checkpoint.path is required", "s3://")),
+        all_of(no_action, message_contains("checkpoint.path is required", "s3://")),
     ),
-    Row(
+    Case(
         "a memory tier that does not fit",
         world(job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})),
         Reason.MEMORY_TIER_TOO_SMALL,
-        every(no_action, says("1 MiB")),
+        all_of(no_action, message_contains("1 MiB")),
     ),
-    Row(
+    Case(
         "the model is too large for a rank",
         world(job(training={"steps": 100, "model": {"preset": "DeepSeek-V3"}})),
         Reason.INVALID_SPEC,
-        every(no_action, says("671 billion parameters", "GiB per rank (weights ", "set training.expertParallel")),
+        all_of(
+            no_action,
+            message_contains("671 billion parameters", "GiB per rank (weights ", "set training.expertParallel"),
+        ),
     ),
-    Row(
+    Case(
         "an invalid label edit does not stop training",
         world(job(status(), problems=((Reason.INVALID_SPEC, "both"),)), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,

@@ -24,22 +24,30 @@ from tests.support.builders import (
     trains,
     world,
 )
-from tests.unit.operator.planner_cases.fixtures import Check, Row, attempt, every, from_zero, restores, says
+from tests.unit.operator.planner_cases.fixtures import (
+    Case,
+    Check,
+    all_of,
+    attempt,
+    from_zero,
+    message_contains,
+    restores,
+)
 
 SKIP = Skip(first=160, end=272, rate_factor=0.5)
 SKIPPED = SkippedSamples(first=160, end=272, rate_factor=0.5)
-BACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
-NO_USE = Rollback(message="more than 1024 samples are bad")
-WANTED = PendingRollback(to_step=13, skip=SKIPPED)
+ROLLBACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
+UNRECOVERABLE = Rollback(message="more than 1024 samples are bad")
+PENDING = PendingRollback(to_step=13, skip=SKIPPED)
 FAILED = AgentFailure(reason="RankExited", message="", rank=1, fingerprint="bad", at_seconds_ago=0.1)
 
 
-def diverged(asked: Rollback) -> dict[int, Report]:
+def diverged(request: Rollback) -> dict[int, Report]:
     """Build reports in which slot 1 requests a rollback while slot 0 still appears to be training."""
-    return {0: trains(0), 1: ended(1, 1, rollback=asked, failure=FAILED)}
+    return {0: trains(0), 1: ended(1, 1, rollback=request, failure=FAILED)}
 
 
-def went_back(*steps: int) -> tuple[FailureRecord, ...]:
+def rollback_history(*steps: int) -> tuple[FailureRecord, ...]:
     entry = {
         "at": "2026-11-30T11:58:00Z",
         "reason": "RolledBack",
@@ -49,33 +57,33 @@ def went_back(*steps: int) -> tuple[FailureRecord, ...]:
     return tuple(FailureRecord.model_validate(entry | {"step": step}) for step in steps)
 
 
-def asks(plan: Plan) -> bool:
-    return (plan.status.rollback, plan.status.rollbacks) == (WANTED, 1)
+def records_rollback(plan: Plan) -> bool:
+    return (plan.status.rollback, plan.status.rollbacks) == (PENDING, 1)
 
 
 def skips(*expected: SkippedSamples) -> Check:
     """Check that the skipped samples are in the lineage and the directives, and that no rollback is pending."""
 
     def check(plan: Plan) -> bool:
-        told = [directive.lineage[-1] for directive in plan.directives.values()]
-        wanted = tuple(Skip(first=one.first, end=one.end, rate_factor=one.rate_factor) for one in expected)
-        here = plan.status.lineage[-1].skips == expected and plan.status.rollback is None
-        return here and len(told) == 2 and all(link.skips == wanted for link in told)
+        links = [directive.lineage[-1] for directive in plan.directives.values()]
+        wanted = tuple(Skip(first=skip.first, end=skip.end, rate_factor=skip.rate_factor) for skip in expected)
+        is_recorded = plan.status.lineage[-1].skips == expected and plan.status.rollback is None
+        return is_recorded and len(links) == 2 and all(link.skips == wanted for link in links)
 
     return check
 
 
-def after_it(*held: int, now: JobStatus | None = None, **run: object) -> World:
+def after_rollback(*steps: int, persisted: JobStatus | None = None, **run: object) -> World:
     """Build a world in which attempt 2 is about to start, with snapshots of these steps from attempt 1."""
-    copies = tuple(checkpoint(step) for step in held)
+    snapshots = tuple(checkpoint(step) for step in steps)
     reports = {
-        0: quiet(0, 2, local_checkpoints=copies, run=run_state(2, **run)),
-        1: quiet(1, 2, local_checkpoints=copies),
+        0: quiet(0, 2, local_checkpoints=snapshots, run=run_state(2, **run)),
+        1: quiet(1, 2, local_checkpoints=snapshots),
     }
-    return world(job(now or restarting(rollback=WANTED)), PODS, reports)
+    return world(job(persisted or restarting(rollback=PENDING)), PODS, reports)
 
 
-CAME_TO_NOTHING = restarting(
+FAILED_AFTER_ROLLBACK = restarting(
     attempt=3,
     parent=2,
     lineage=(
@@ -83,97 +91,101 @@ CAME_TO_NOTHING = restarting(
         LineageLink(attempt=2, parent=1, restored=CheckpointRef(step=12, attempt=1), skips=(SKIPPED,)),
     ),
 )
-AGAIN = {
+WITHOUT_NEW_CHECKPOINT = {
     0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(16), checkpoint(12)))),
     1: quiet(1, 3),
 }
-MADE_ONE = {
+WITH_NEW_CHECKPOINT = {
     0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(20, 2), checkpoint(12)))),
     1: quiet(1, 3),
 }
 
-ROWS: tuple[Row, ...] = (
-    Row(
+CASES: tuple[Case, ...] = (
+    Case(
         "the trainer requests a rollback",
-        world(job(status()), PODS, diverged(BACK)),
+        world(job(status()), PODS, diverged(ROLLBACK)),
         Reason.ROLLED_BACK,
-        every(attempt(2, False, State.RESTARTING), asks, says("bad in a row")),
+        all_of(attempt(2, False, State.RESTARTING), records_rollback, message_contains("bad in a row")),
     ),
-    Row(
+    Case(
         "a rollback request from an old attempt is ignored",
-        world(job(status(attempt=2)), PODS, {0: trains(0, 2), 1: trains(1, 1, rollback=BACK)}),
+        world(job(status(attempt=2)), PODS, {0: trains(0, 2), 1: trains(1, 1, rollback=ROLLBACK)}),
         Reason.AGENT_RESTARTED,
     ),
-    Row(
+    Case(
         "no rollback without the watchdog",
-        world(job(status(), watchdog=False), PODS, diverged(BACK)),
+        world(job(status(), watchdog=False), PODS, diverged(ROLLBACK)),
         Reason.WATCHDOG_OFF,
-        every(attempt(1, True, State.FAILED), lambda plan: plan.status.rollback is None),
+        all_of(attempt(1, True, State.FAILED), lambda plan: plan.status.rollback is None),
     ),
-    Row(
+    Case(
         "divergence without a rollback target fails the job",
-        world(job(status()), PODS, diverged(NO_USE)),
+        world(job(status()), PODS, diverged(UNRECOVERABLE)),
         Reason.DIVERGED,
-        every(attempt(1, True, State.FAILED), says("1024 samples")),
+        all_of(attempt(1, True, State.FAILED), message_contains("1024 samples")),
     ),
-    Row(
+    Case(
         "a third rollback without progress fails the job",
-        world(job(status(failure_history=went_back(15, 16), highest_step=17)), PODS, diverged(BACK)),
+        world(job(status(failure_history=rollback_history(15, 16), highest_step=17)), PODS, diverged(ROLLBACK)),
         Reason.DIVERGED,
-        every(attempt(1, True, State.FAILED), says("bad in a row", "2 times", "learningRate.peak")),
+        all_of(attempt(1, True, State.FAILED), message_contains("bad in a row", "2 times", "learningRate.peak")),
     ),
-    Row(
+    Case(
         "a third rollback is allowed after enough progress",
-        world(job(status(failure_history=went_back(15, 3000), highest_step=3002)), PODS, diverged(BACK)),
+        world(job(status(failure_history=rollback_history(15, 3000), highest_step=3002)), PODS, diverged(ROLLBACK)),
         Reason.ROLLED_BACK,
-        asks,
+        records_rollback,
     ),
-    Row(
+    Case(
         "rollback restores the newest checkpoint before its target",
-        after_it(16, 12, 8),
+        after_rollback(16, 12, 8),
         Reason.RESTORING,
-        every(restores(12, 1, "memory", "memory"), skips(SKIPPED)),
+        all_of(restores(12, 1, "memory", "memory"), skips(SKIPPED)),
     ),
-    Row(
+    Case(
         "rollback restores the oldest checkpoint if all are after its target",
-        after_it(16, 15, manifests=(checkpoint(14),)),
+        after_rollback(16, 15, manifests=(checkpoint(14),)),
         Reason.RESTORING,
-        every(restores(14, 1, "s3", "s3"), skips(SKIPPED)),
+        all_of(restores(14, 1, "s3", "s3"), skips(SKIPPED)),
     ),
-    Row(
+    Case(
         "rollback waits for S3 if it may have a better checkpoint",
-        after_it(8, now=restarting(rollback=WANTED, last_committed=committed(16)), store=StoreState.UNREACHABLE),
+        after_rollback(
+            8, persisted=restarting(rollback=PENDING, last_committed=committed(16)), store=StoreState.UNREACHABLE
+        ),
         Reason.WAITING_FOR_STORE,
     ),
-    Row(
+    Case(
         "rollback does not wait for S3 if its target is in memory",
-        after_it(13, now=restarting(rollback=WANTED, last_committed=committed(16)), store=StoreState.UNREACHABLE),
+        after_rollback(
+            13, persisted=restarting(rollback=PENDING, last_committed=committed(16)), store=StoreState.UNREACHABLE
+        ),
         Reason.RESTORING,
         restores(13, 1, "memory", "memory"),
     ),
-    Row(
+    Case(
         "rollback without checkpoints starts from zero and skips the samples",
-        after_it(),
+        after_rollback(),
         Reason.NO_CHECKPOINT_YET,
-        every(from_zero, skips(SKIPPED)),
+        all_of(from_zero, skips(SKIPPED)),
     ),
-    Row(
+    Case(
         "skipped samples survive a failure before the next checkpoint",
-        world(job(CAME_TO_NOTHING), PODS, AGAIN),
+        world(job(FAILED_AFTER_ROLLBACK), PODS, WITHOUT_NEW_CHECKPOINT),
         Reason.RESTORING,
-        every(restores(12, 1, "s3", "s3"), skips(SKIPPED)),
+        all_of(restores(12, 1, "s3", "s3"), skips(SKIPPED)),
     ),
-    Row(
+    Case(
         "skips stored in a checkpoint are not repeated in the lineage",
-        world(job(CAME_TO_NOTHING), PODS, MADE_ONE),
+        world(job(FAILED_AFTER_ROLLBACK), PODS, WITH_NEW_CHECKPOINT),
         Reason.RESTORING,
-        every(restores(20, 2, "s3", "s3"), skips()),
+        all_of(restores(20, 2, "s3", "s3"), skips()),
     ),
-    Row(
+    Case(
         "skips of two rollbacks accumulate",
         world(
             job(
-                CAME_TO_NOTHING.model_copy(
+                FAILED_AFTER_ROLLBACK.model_copy(
                     update={"rollback": PendingRollback(to_step=11, skip=SKIPPED.model_copy(update={"end": 300}))}
                 )
             ),
@@ -181,6 +193,6 @@ ROWS: tuple[Row, ...] = (
             {0: quiet(0, 3, run=run_state(3, manifests=(checkpoint(12), checkpoint(8)))), 1: quiet(1, 3)},
         ),
         Reason.RESTORING,
-        every(restores(8, 1, "s3", "s3"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),
+        all_of(restores(8, 1, "s3", "s3"), skips(SKIPPED, SKIPPED.model_copy(update={"end": 300}))),
     ),
 )

@@ -45,18 +45,18 @@ Check = Callable[[Plan], bool]
 
 
 @dataclass(frozen=True)
-class Row:
+class Case:
     name: str
     world: World
     reason: Reason
     check: Check = lambda plan: True
 
 
-def unmoved(slot: int) -> RankState:
+def stalled_rank(slot: int) -> RankState:
     return RankState(rank=slot, phase=Phase.STEP, step=17, stalled_seconds=700.0)
 
 
-def never_out(slot: int, seconds: float = 700.0) -> Report:
+def stuck_at_exit(slot: int, seconds: float = 700.0) -> Report:
     """Build the report of a rank that has completed its last step but does not exit."""
     return trains(slot, ranks=(RankState(rank=slot, phase=Phase.EXIT, step=100, stalled_seconds=seconds),))
 
@@ -67,79 +67,79 @@ def stopped(slot: int, seconds_ago: float) -> Report:
     return report(slot, 1, AgentState.EXITED, ranks=(rank,))
 
 
-def silent(of: World, slot: int, seconds: float) -> World:
+def disconnect_agent(base: World, slot: int, seconds: float) -> World:
     """Disconnect a slot's agent, with its last heartbeat `seconds` ago."""
-    uid = of.current[slot].uid
-    gone = replace(of.agents[uid], connected=False, heard_seconds_ago=seconds)
-    return replace(of, agents={**of.agents, uid: gone})
+    uid = base.current[slot].uid
+    gone = replace(base.agents[uid], connected=False, heard_seconds_ago=seconds)
+    return replace(base, agents={**base.agents, uid: gone})
 
 
-def drained(of: World, slot: int) -> World:
+def drain_pod(base: World, slot: int) -> World:
     """Mark a slot's pod as terminating while its agent stays connected."""
-    return replace(of, pods=tuple(replace(one, deleting=one.deleting or one.slot == slot) for one in of.pods))
+    return replace(base, pods=tuple(replace(item, deleting=item.deleting or item.slot == slot) for item in base.pods))
 
 
-def nobody_hears(of: World, slot: int) -> World:
+def isolate_pod(base: World, slot: int) -> World:
     """Make a pod unreachable from both the operator and its peer for a minute."""
-    uid = of.current[1 - slot].uid
-    missed = PeerHealth(incarnation=of.current[slot].incarnation, unreachable_seconds=60.0)
-    beside = replace(of.agents[uid], report=changed(of.agents[uid].report, peers=(missed,)))
-    return replace(silent(of, slot, 60.0), agents={**silent(of, slot, 60.0).agents, uid: beside})
+    uid = base.current[1 - slot].uid
+    missed = PeerHealth(incarnation=base.current[slot].incarnation, unreachable_seconds=60.0)
+    peer = replace(base.agents[uid], report=changed(base.agents[uid].report, peers=(missed,)))
+    return replace(disconnect_agent(base, slot, 60.0), agents={**disconnect_agent(base, slot, 60.0).agents, uid: peer})
 
 
-def heard_ago(of: World, slot: int, seconds: float) -> World:
-    uid = of.current[slot].uid
-    return replace(of, agents={**of.agents, uid: replace(of.agents[uid], heard_seconds_ago=seconds)})
+def with_heartbeat_age(base: World, slot: int, seconds: float) -> World:
+    uid = base.current[slot].uid
+    return replace(base, agents={**base.agents, uid: replace(base.agents[uid], heard_seconds_ago=seconds)})
 
 
-def asked_for(of: World, when: str) -> World:
-    return replace(of, job=replace(of.job, restart_asked=when))
+def request_restart(base: World, when: str) -> World:
+    return replace(base, job=replace(base.job, restart_asked=when))
 
 
-def avoiding(of: World, *nodes: str) -> World:
-    return replace(of, job=replace(of.job, avoid_nodes=nodes))
+def exclude_nodes(base: World, *nodes: str) -> World:
+    return replace(base, job=replace(base.job, avoid_nodes=nodes))
 
 
 JUST_NOW: Any = {"watched_seconds": 9.0, "seen_seconds_ago": 0.1, "first_seconds_ago": 0.1}
 LONG_AGO: Any = {"watched_seconds": 99.0, "seen_seconds_ago": 25.0, "first_seconds_ago": 25.0}
 HOUR_AGO: Any = {"watched_seconds": 4000.0, "seen_seconds_ago": 3600.0, "first_seconds_ago": 3600.0}
-BEATS = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
+RECURRING_RULE = {"name": "beats", "pattern": "step", "expectWithinSeconds": 60, "recurEverySeconds": 300}
 COLLECTED: Any = {"diagnostics_request_time": "2026-11-30T11:59:45Z", "diagnostics_request_id": 1}
 """These status fields describe a diagnostics request that is no longer pending."""
-WAITED_FOR = LogObservation(name="beats", watched_seconds=61.0)
+MISSING_LINE = LogObservation(name="beats", watched_seconds=61.0)
 
 
-def printed(
+def log_rule_world(
     rule: dict[str, Any] | None,
     lines: dict[int, LogObservation],
     mode: str = "Restart",
-    unmoved_seconds: float = 1.0,
-    silent_seconds: tuple[float, float] = (0.0, 0.0),
+    stalled_seconds: float = 1.0,
+    no_output_seconds: tuple[float, float] = (0.0, 0.0),
     exit_code: int | None = None,
     old: bool = False,
     **fields: Any,
 ) -> World:
     """Build a running job with a log rule and its matches. `exit_code` applies to rank 1. `old` agents report no pattern."""
     watchdog = {"mode": mode, "logRules": [rule] if rule is not None else []}
-    of = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
-    patterns = {one.name: one.pattern for one in followed(of) if not old}
+    test_job = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
+    patterns = {item.name: item.pattern for item in followed(test_job) if not old}
     lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
     reports = {
         slot: trains(
             slot,
             log=(lines[slot],) if slot in lines else (),
-            ranks=(RankState(rank=slot, step=17, stalled_seconds=unmoved_seconds, no_output_seconds=silent),),
+            ranks=(RankState(rank=slot, step=17, stalled_seconds=stalled_seconds, no_output_seconds=seconds),),
         )
-        for slot, silent in enumerate(silent_seconds)
+        for slot, seconds in enumerate(no_output_seconds)
     }
     if exit_code is not None:
         reports[1] = ended(1, exit_code, step=100, log=reports[1].log)
-    return world(of, PODS, reports)
+    return world(test_job, PODS, reports)
 
 
-def no_restart_but_told(plan: Plan) -> bool:
-    told = [condition for condition in plan.status.conditions if condition.type == "LogRuleTriggered"]
-    return no_action(plan) and [(one.status, "boom" in one.message) for one in told] == [("True", True)]
+def only_warns(plan: Plan) -> bool:
+    warnings = [condition for condition in plan.status.conditions if condition.type == "LogRuleTriggered"]
+    return no_action(plan) and [(item.status, "boom" in item.message) for item in warnings] == [("True", True)]
 
 
 def creates(*incarnations: int) -> Check:
@@ -150,22 +150,24 @@ def deletes(*names: str) -> Check:
     return lambda plan: tuple(a.name for a in plan.actions if isinstance(a, DeletePod)) == names
 
 
-def attempt(number: int, released: bool, state: State) -> Check:
-    return lambda plan: (plan.status.attempt, plan.status.ranks_started, plan.status.state) == (number, released, state)
+def attempt(number: int, ranks_started: bool, state: State) -> Check:
+    return lambda plan: (
+        (plan.status.attempt, plan.status.ranks_started, plan.status.state) == (number, ranks_started, state)
+    )
 
 
-def says(*words: str) -> Check:
-    return lambda plan: all(word in plan.message for word in words)
+def message_contains(*fragments: str) -> Check:
+    return lambda plan: all(fragment in plan.message for fragment in fragments)
 
 
 def runs(*slots: int) -> Check:
     return lambda plan: {d.slot for d in plan.directives.values() if d.run} == set(slots)
 
 
-def restores(step: int, of: int, *tiers: str) -> Check:
+def restores(step: int, source_attempt: int, *tiers: str) -> Check:
     def check(plan: Plan) -> bool:
         told = sorted(plan.directives.values(), key=lambda d: d.slot)
-        if plan.status.restored != CheckpointRef(step=step, attempt=of) or not plan.status.ranks_started:
+        if plan.status.restored != CheckpointRef(step=step, attempt=source_attempt) or not plan.status.ranks_started:
             return False
         return [d.restore.tier if d.restore else "none" for d in told] == list(tiers)
 
@@ -176,7 +178,7 @@ def from_zero(plan: Plan) -> bool:
     return plan.status.ranks_started and plan.status.restored is None
 
 
-def every(*checks: Check) -> Check:
+def all_of(*checks: Check) -> Check:
     return lambda plan: all(check(plan) for check in checks)
 
 
@@ -184,41 +186,43 @@ def no_action(plan: Plan) -> bool:
     return not [a for a in plan.actions if not isinstance(a, EmitEvent)]
 
 
-def unfit(now: JobStatus, *slots: int, free: bool = True, new: bool = False, **fields: Any) -> World:
+def preflight_world(persisted: JobStatus, *slots: int, free: bool = True, new: bool = False, **fields: Any) -> World:
     """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
     advice = "up are eth0, lo; delete the job and apply it again with another"
     down = PreflightProblem(code="InterfaceDown", message="network.interface ib0 is down", advice=advice)
     reports = {slot: quiet(slot, 2, **fields) for slot in (0, 1)}
     reports |= {slot: quiet(slot, 2, preflight=Preflight(problems=(down,)), **fields) for slot in slots}
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
-    pods = tuple(replace(one, created_at=NOW if new else None) for one in PODS)
-    return world(job(now), pods, reports, nodes=nodes, free_nodes={"free": nodes["free"]} if free else {})
+    pods = tuple(replace(item, created_at=NOW if new else None) for item in PODS)
+    return world(job(persisted), pods, reports, nodes=nodes, free_nodes={"free": nodes["free"]} if free else {})
 
 
-def avoids(*nodes: str) -> Check:
-    return lambda plan: tuple(one.node for one in plan.status.excluded_nodes) == nodes
+def excludes(*nodes: str) -> Check:
+    return lambda plan: tuple(item.node for item in plan.status.excluded_nodes) == nodes
 
 
-def in_two(**fields: object) -> dict[int, Report]:
+def second_attempt_reports(**fields: object) -> dict[int, Report]:
     return {0: quiet(0, 2, **fields), 1: quiet(1, 2)}
 
 
-def kept(**fields: object) -> dict[int, Report]:
+def replica_reports(**fields: object) -> dict[int, Report]:
     """Build reports in which slot 1 has a new pod and slot 0 holds replicas of its snapshots."""
-    copies = (checkpoint(17), checkpoint(16))
-    return {0: quiet(0, 2, local_checkpoints=copies, replica_checkpoints=copies, **fields), 1: quiet(1, 2)}
+    snapshots = (checkpoint(17), checkpoint(16))
+    return {0: quiet(0, 2, local_checkpoints=snapshots, replica_checkpoints=snapshots, **fields), 1: quiet(1, 2)}
 
 
-HELD_10 = run_state(2, manifests=(checkpoint(10),))
-BAD_17 = Quarantined(step=17, attempt=1, message="fails its checksum")
-FIRST = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
+RUN_WITH_STEP_10 = run_state(2, manifests=(checkpoint(10),))
+QUARANTINED_17 = Quarantined(step=17, attempt=1, message="fails its checksum")
+NEW_STATUS = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
 NUMBERED = status(State.PENDING, 1, ranks_started=False, reason="WaitingForAgents")
 HEALTHY = world(job(status()), PODS, {0: trains(0), 1: trains(1)})
 KILLED = ended(
     1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
 )
 BROKEN = ended(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="b", at_seconds_ago=0.1))
-LATER = ended(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="l", at_seconds_ago=1.2))
+FAILED_SECOND = ended(
+    0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="l", at_seconds_ago=1.2)
+)
 LOST_PEER = report(
     0,
     1,
@@ -234,12 +238,12 @@ LOST_PEER = report(
         at_seconds_ago=0.1,
     ),
 )
-ELSEWHERE = (pod(0, hub="wss://there#1"), pod(1, hub="wss://there#1"))
+MISMATCHED_PODS = (pod(0, hub="wss://there#1"), pod(1, hub="wss://there#1"))
 ONE_DEAD = {0: trains(0), 1: KILLED}
 
 
 _AT = "2026-11-30T11:59:58Z"
-ASKED_TO_END: dict[str, Any] = {
+AFTER_POD_DELETION: dict[str, Any] = {
     "failure_history": (
         FailureRecord(
             at=_AT,
@@ -256,7 +260,7 @@ ASKED_TO_END: dict[str, Any] = {
     "restarts": RestartCounts(total=1, disruption=1),
 }
 """These status fields record the deletion of slot 1's pod in attempt 1."""
-OVER_ITS_LIMIT = pod(
+OVER_STORAGE_LIMIT = pod(
     1,
     phase="Failed",
     status_reason="Evicted",
@@ -274,7 +278,7 @@ def full_disk(used: str) -> Pod:
     return pod(1, phase="Failed", status_reason="Evicted", status_message=message)
 
 
-def ledger(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[FailureRecord, ...]:
+def make_history(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[FailureRecord, ...]:
     return tuple(
         FailureRecord(
             at="2026-11-30T11:58:00Z", reason=reason, fingerprint=fingerprint, counts_toward_limit=True, step=s
@@ -283,7 +287,7 @@ def ledger(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> t
     )
 
 
-RAN_BEFORE = restarting(failure_history=ledger(17), last_committed=committed(10))
+RAN_BEFORE = restarting(failure_history=make_history(17), last_committed=committed(10))
 FROM_100 = status(
     attempt=2,
     last_committed=committed(100),

@@ -28,26 +28,26 @@ from tests.support.builders import (
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
-    BAD_17,
-    HELD_10,
     NUMBERED,
+    QUARANTINED_17,
     RAN_BEFORE,
-    Row,
+    RUN_WITH_STEP_10,
+    Case,
+    all_of,
     attempt,
-    avoids,
     creates,
     deletes,
-    drained,
-    every,
+    drain_pod,
+    excludes,
     from_zero,
-    in_two,
-    kept,
-    ledger,
+    make_history,
+    message_contains,
     no_action,
+    preflight_world,
+    replica_reports,
     restores,
     runs,
-    says,
-    unfit,
+    second_attempt_reports,
 )
 
 
@@ -65,32 +65,32 @@ def failed_checks(until: str) -> JobStatus:
 
 JUST_FAILED = failed_checks("2026-12-01T11:59:30Z")
 
-ROWS: tuple[Row, ...] = (
+CASES: tuple[Case, ...] = (
     # Recovery
-    Row(
+    Case(
         "a restart waits for old ranks to exit",
         world(job(restarting()), PODS, {0: quiet(0, 2), 1: report(1, 1, AgentState.KILLING)}),
         Reason.QUIESCING,
         runs(),
     ),
-    Row(
+    Case(
         "only the lost slot gets a pod",
         world(job(restarting()), (pod(0), pod(1, deleting=True)), {0: quiet(0, 2)}),
         Reason.CREATING_PODS,
-        every(creates(2), lambda p: p.status.next_incarnation == 3),
+        all_of(creates(2), lambda p: p.status.next_incarnation == 3),
     ),
-    Row(
+    Case(
         "a terminating pod uploads its snapshot first",
-        drained(
+        drain_pod(
             world(
                 job(restarting()), PODS, {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in (0, 1)}
             ),
             1,
         ),
         Reason.SAVING_CHECKPOINT,
-        every(no_action, lambda p: p.directives["pod-1-1"].save == checkpoint(17)),
+        all_of(no_action, lambda p: p.directives["pod-1-1"].save == checkpoint(17)),
     ),
-    Row(
+    Case(
         "a pod with unkillable ranks is replaced",
         world(
             job(restarting()),
@@ -101,16 +101,16 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.QUIESCING,
-        every(deletes("tiny-1-1"), lambda p: all(a.grace_seconds != 0 for a in p.actions if isinstance(a, DeletePod))),
+        all_of(deletes("tiny-1-1"), lambda p: all(a.grace_seconds != 0 for a in p.actions if isinstance(a, DeletePod))),
     ),
     # Preflight failures in a job that has run before
-    Row(
+    Case(
         "a preflight failure excludes the node",
-        unfit(RAN_BEFORE, 1),
+        preflight_world(RAN_BEFORE, 1),
         Reason.PREFLIGHT_FAILED,
-        every(
+        all_of(
             deletes("tiny-1-1"),
-            avoids("node1"),
+            excludes("node1"),
             lambda p: (
                 p.urgent
                 and p.message
@@ -119,65 +119,65 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    Row(
+    Case(
         "preflight fails and no other node is free",
-        unfit(RAN_BEFORE, 1, free=False),
+        preflight_world(RAN_BEFORE, 1, free=False),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("Repair node node1"), lambda p: "delete" not in p.message),
+        all_of(no_action, excludes(), message_contains("Repair node node1"), lambda p: "delete" not in p.message),
     ),
-    Row(
+    Case(
         "a recent preflight failure may be temporary",
-        unfit(restarting(failure_history=ledger(17), state_since="2026-11-30T11:59:30Z"), 1),
+        preflight_world(restarting(failure_history=make_history(17), state_since="2026-11-30T11:59:30Z"), 1),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("the problem may be temporary")),
+        all_of(no_action, excludes(), message_contains("the problem may be temporary")),
     ),
-    Row(
+    Case(
         "preflight fails in a pod with a newer checkpoint than S3",
-        unfit(RAN_BEFORE, 1, local_checkpoints=(checkpoint(16),)),
+        preflight_world(RAN_BEFORE, 1, local_checkpoints=(checkpoint(16),)),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("a newer checkpoint than S3")),
+        all_of(no_action, excludes(), message_contains("a newer checkpoint than S3")),
     ),
-    Row(
+    Case(
         "preflight fails in a pod with the only checkpoint",
-        unfit(
-            restarting(failure_history=ledger(17), state_since="2026-11-29T00:00:00Z"),
+        preflight_world(
+            restarting(failure_history=make_history(17), state_since="2026-11-29T00:00:00Z"),
             1,
             local_checkpoints=(checkpoint(16),),
         ),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("a newer checkpoint than S3")),
+        all_of(no_action, excludes(), message_contains("a newer checkpoint than S3")),
     ),
-    Row(
+    Case(
         "a pod stops moving after preflight failed on two other nodes",
-        unfit(JUST_FAILED, 1, new=True),
+        preflight_world(JUST_FAILED, 1, new=True),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids("a", "b"), says("also failed on a and b. Repair one of these nodes")),
+        all_of(no_action, excludes("a", "b"), message_contains("also failed on a and b. Repair one of these nodes")),
     ),
-    Row(
+    Case(
         "preflight fails on several nodes together",
-        unfit(JUST_FAILED, 1),
+        preflight_world(JUST_FAILED, 1),
         Reason.PREFLIGHT_FAILED,
-        every(deletes("tiny-1-1"), avoids("a", "b", "node1")),
+        all_of(deletes("tiny-1-1"), excludes("a", "b", "node1")),
     ),
-    Row(
+    Case(
         "old preflight failures do not prevent a move",
-        unfit(failed_checks("2026-12-01T06:00:00Z"), 1, new=True),
+        preflight_world(failed_checks("2026-12-01T06:00:00Z"), 1, new=True),
         Reason.PREFLIGHT_FAILED,
-        every(deletes("tiny-1-1"), avoids("a", "b", "node1")),
+        all_of(deletes("tiny-1-1"), excludes("a", "b", "node1")),
     ),
-    Row(
+    Case(
         "preflight fails in every pod",
-        unfit(RAN_BEFORE, 0, 1),
+        preflight_world(RAN_BEFORE, 0, 1),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("slot 0", "apply it again with another")),
+        all_of(no_action, excludes(), message_contains("slot 0", "apply it again with another")),
     ),
-    Row(
+    Case(
         "preflight fails in a job that has never run",
-        unfit(restarting(), 1),
+        preflight_world(restarting(), 1),
         Reason.PREFLIGHT_FAILED,
-        every(no_action, avoids(), says("slot 1", "apply it again with another")),
+        all_of(no_action, excludes(), message_contains("slot 1", "apply it again with another")),
     ),
-    Row(
+    Case(
         "restored from memory",
         world(
             job(restarting()),
@@ -188,9 +188,9 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.RESTORING,
-        every(restores(16, 1, "memory", "memory"), runs(0, 1)),
+        all_of(restores(16, 1, "memory", "memory"), runs(0, 1)),
     ),
-    Row(
+    Case(
         "one shard in memory, one in S3",
         world(
             job(restarting()),
@@ -208,7 +208,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(16, 1, "memory", "s3"),
     ),
-    Row(
+    Case(
         "snapshots of the same step from different attempts are not mixed",
         world(
             job(
@@ -230,7 +230,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(15, 2, "memory", "memory"),
     ),
-    Row(
+    Case(
         "an abandoned branch is not used",
         world(
             job(
@@ -249,7 +249,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(10, 2, "s3", "s3"),
     ),
-    Row(
+    Case(
         "a quarantined checkpoint is not used",
         world(
             job(
@@ -263,17 +263,20 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(8, 1, "s3", "s3"),
     ),
-    Row(
+    Case(
         "a quarantined snapshot is not used",
         world(
-            job(restarting(last_committed=committed(10), quarantined=(BAD_17,))),
+            job(restarting(last_committed=committed(10), quarantined=(QUARANTINED_17,))),
             PODS,
-            {slot: quiet(slot, 2, local_checkpoints=(checkpoint(17), checkpoint(16)), run=HELD_10) for slot in (0, 1)},
+            {
+                slot: quiet(slot, 2, local_checkpoints=(checkpoint(17), checkpoint(16)), run=RUN_WITH_STEP_10)
+                for slot in (0, 1)
+            },
         ),
         Reason.RESTORING,
         restores(16, 1, "memory", "memory"),
     ),
-    Row(
+    Case(
         "a rejected manifest is reported",
         world(
             job(restarting()),
@@ -284,39 +287,39 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.RESTORING,
-        every(restores(8, 1, "s3", "s3"), says("rank-00001 is missing")),
+        all_of(restores(8, 1, "s3", "s3"), message_contains("rank-00001 is missing")),
     ),
-    Row(
+    Case(
         "nothing was committed yet",
-        world(job(restarting()), PODS, in_two()),
+        world(job(restarting()), PODS, second_attempt_reports()),
         Reason.NO_CHECKPOINT_YET,
-        every(from_zero, runs(0, 1), lambda p: any(isinstance(a, EmitEvent) and a.warning for a in p.actions)),
+        all_of(from_zero, runs(0, 1), lambda p: any(isinstance(a, EmitEvent) and a.warning for a in p.actions)),
     ),
-    Row(
+    Case(
         "never step 0 after a commit",
-        world(job(restarting(last_committed=committed(8))), PODS, in_two()),
+        world(job(restarting(last_committed=committed(8))), PODS, second_attempt_reports()),
         Reason.CHECKPOINTS_LOST,
-        every(lambda p: p.status.state is State.FAILED, runs()),
+        all_of(lambda p: p.status.state is State.FAILED, runs()),
     ),
-    Row(
+    Case(
         "never step 0 if manifests were rejected",
-        world(job(restarting()), PODS, in_two(run=run_state(2, refused=("8.a1: altered",)))),
+        world(job(restarting()), PODS, second_attempt_reports(run=run_state(2, refused=("8.a1: altered",)))),
         Reason.CHECKPOINTS_LOST,
-        says("8.a1: altered"),
+        message_contains("8.a1: altered"),
     ),
-    Row(
+    Case(
         "never step 0 of a run that another job trained",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, attempts=(Attempt(attempt=3),))), 1: quiet(1, 1)}),
         Reason.CHECKPOINTS_LOST,
-        says("Attempt 3 of this run wrote checkpoints", "no checkpoint can be restored"),
+        message_contains("Attempt 3 of this run wrote checkpoints", "no checkpoint can be restored"),
     ),
-    Row(
+    Case(
         "an interrupted first commit is not a lost checkpoint",
-        world(job(restarting()), PODS, in_two(run=run_state(2, attempts=(Attempt(attempt=1),)))),
+        world(job(restarting()), PODS, second_attempt_reports(run=run_state(2, attempts=(Attempt(attempt=1),)))),
         Reason.NO_CHECKPOINT_YET,
-        every(from_zero, runs(0, 1)),
+        all_of(from_zero, runs(0, 1)),
     ),
-    Row(
+    Case(
         "unreadable checkpoints are listed",
         world(
             job(
@@ -326,12 +329,12 @@ ROWS: tuple[Row, ...] = (
                 )
             ),
             PODS,
-            in_two(run=run_state(2, manifests=(checkpoint(8),))),
+            second_attempt_reports(run=run_state(2, manifests=(checkpoint(8),))),
         ),
         Reason.CHECKPOINTS_LOST,
-        says("8.a1 cannot be read", "last error: crc"),
+        message_contains("8.a1 cannot be read", "last error: crc"),
     ),
-    Row(
+    Case(
         "S3 down, memory is enough",
         world(
             job(restarting(last_committed=committed(8))),
@@ -349,7 +352,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(12, 1, "memory", "memory"),
     ),
-    Row(
+    Case(
         "S3 down, and it holds a newer one",
         world(
             job(restarting(last_committed=committed(16))),
@@ -367,57 +370,61 @@ ROWS: tuple[Row, ...] = (
         Reason.WAITING_FOR_STORE,
         runs(),
     ),
-    Row(
+    Case(
         "S3 down, and it is needed",
         world(
             job(restarting()),
             PODS,
-            in_two(run=run_state(2, store=StoreState.UNREACHABLE, owner=None, message="refused")),
+            second_attempt_reports(run=run_state(2, store=StoreState.UNREACHABLE, owner=None, message="refused")),
         ),
         Reason.WAITING_FOR_STORE,
         runs(),
     ),
-    Row(
+    Case(
         "a pod lost again during recovery",
         world(job(restarting()), (pod(0),), {0: quiet(0, 2)}),
         Reason.CREATING_PODS,
-        every(creates(2), lambda p: p.status.attempt == 2),
+        all_of(creates(2), lambda p: p.status.attempt == 2),
     ),
     # Peer replicas
-    Row(
+    Case(
         "a new pod restores from a peer replica",
-        world(job(restarting(last_committed=committed(10))), PODS, kept(run=HELD_10)),
+        world(job(restarting(last_committed=committed(10))), PODS, replica_reports(run=RUN_WITH_STEP_10)),
         Reason.RESTORING,
-        every(restores(17, 1, "memory", "peer"), says("using peer replicas for slot 1")),
+        all_of(restores(17, 1, "memory", "peer"), message_contains("using peer replicas for slot 1")),
     ),
-    Row(
+    Case(
         "a corrupt peer replica is skipped",
-        world(job(restarting(last_committed=committed(10), quarantined=(BAD_17,))), PODS, kept(run=HELD_10)),
+        world(
+            job(restarting(last_committed=committed(10), quarantined=(QUARANTINED_17,))),
+            PODS,
+            replica_reports(run=RUN_WITH_STEP_10),
+        ),
         Reason.RESTORING,
         restores(16, 1, "memory", "peer"),
     ),
-    Row(
+    Case(
         "S3 down, a peer replica is enough",
         world(
             job(restarting(last_committed=committed(10))),
             PODS,
-            kept(run=run_state(2, store=StoreState.UNREACHABLE, owner=None)),
+            replica_reports(run=run_state(2, store=StoreState.UNREACHABLE, owner=None)),
         ),
         Reason.RESTORING,
         restores(17, 1, "memory", "peer"),
     ),
-    Row(
+    Case(
         "two pods of one slot",
         world(job(status()), (pod(0), pod(1), pod(1, 5)), {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
-        every(deletes("tiny-1-1"), attempt(1, True, State.RUNNING)),
+        all_of(deletes("tiny-1-1"), attempt(1, True, State.RUNNING)),
     ),
-    Row(
+    Case(
         "the run was taken by another job",
         world(
             job(restarting()),
             PODS,
-            in_two(run=run_state(2, owner=Owner(uid="thief", namespace="team", cluster="cluster-1"))),
+            second_attempt_reports(run=run_state(2, owner=Owner(uid="thief", namespace="team", cluster="cluster-1"))),
             owner_alive=True,
         ),
         Reason.RUN_OWNED,

@@ -26,74 +26,74 @@ from tests.support.builders import (
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
-    ASKED_TO_END,
+    AFTER_POD_DELETION,
     BROKEN,
     DAMAGED,
+    FAILED_SECOND,
     FROM_90,
     FROM_100,
     HEALTHY,
     KILLED,
-    LATER,
     LOST_PEER,
     MANIFESTS,
     ONE_DEAD,
-    OVER_ITS_LIMIT,
-    Row,
+    OVER_STORAGE_LIMIT,
+    Case,
+    all_of,
     attempt,
     deletes,
-    every,
+    disconnect_agent,
     full_disk,
-    heard_ago,
-    ledger,
+    isolate_pod,
+    make_history,
+    message_contains,
     no_action,
-    nobody_hears,
     runs,
-    says,
-    silent,
+    stalled_rank,
     stopped,
-    unmoved,
+    with_heartbeat_age,
 )
 
-WELL = Node(name="node1", ready=True, unreachable=False)
+READY_NODE = Node(name="node1", ready=True, unreachable=False)
 TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
 
-ROWS: tuple[Row, ...] = (
+CASES: tuple[Case, ...] = (
     # Stalls
-    Row(
+    Case(
         "a stall requests diagnostics",
-        world(job(status()), PODS, {slot: trains(slot, ranks=(unmoved(slot),)) for slot in (0, 1)}),
+        world(job(status()), PODS, {slot: trains(slot, ranks=(stalled_rank(slot),)) for slot in (0, 1)}),
         Reason.STALLED,
-        every(
+        all_of(
             attempt(1, True, State.RUNNING), lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1}
         ),
     ),
     # Training
-    Row(
+    Case(
         "the first step makes the job Running",
         world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_action),
+        all_of(attempt(1, True, State.RUNNING), no_action),
     ),
-    Row(
+    Case(
         "minimum uptime is reached after ten minutes",
         world(job(status(state_since="2026-11-30T11:50:00Z")), PODS, {0: trains(0), 1: trains(1)}),
         Reason.TRAINING,
         lambda p: p.status.min_uptime_reached,
     ),
-    Row(
+    Case(
         "ranks are still loading",
         world(job(status(State.STARTING, reason="FirstStart")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)}),
         Reason.FIRST_START,
         no_action,
     ),
-    Row("a healthy job is left alone", HEALTHY, Reason.TRAINING, every(no_action, runs(0, 1))),
-    Row(
+    Case("a healthy job is left alone", HEALTHY, Reason.TRAINING, all_of(no_action, runs(0, 1))),
+    Case(
         "missing reports are not a fault",
         world(job(status()), PODS, {}),
         Reason.TRAINING,
-        every(no_action, attempt(1, True, State.RUNNING)),
+        all_of(no_action, attempt(1, True, State.RUNNING)),
     ),
-    Row(
+    Case(
         "a disconnected agent is not a fault",
         replace(
             HEALTHY,
@@ -102,148 +102,152 @@ ROWS: tuple[Row, ...] = (
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "only slot 1 has reconnected",
         world(job(status()), PODS, {1: trains(1)}),
         Reason.TRAINING,
-        every(no_action, runs(1)),
+        all_of(no_action, runs(1)),
     ),
-    Row(
+    Case(
         "ranks do not start without a rendezvous address",
         world(job(status()), PODS, {1: quiet(1, 1)}),
         Reason.TRAINING,
         runs(),
     ),
     # Missed heartbeats
-    Row(
+    Case(
         "a pod unreachable from the operator and its peer is lost",
-        nobody_hears(HEALTHY, 1),
+        isolate_pod(HEALTHY, 1),
         Reason.POD_LOST,
-        every(attempt(2, False, State.RESTARTING), no_action, says("tiny-1-1", "node1", "60 s")),
+        all_of(attempt(2, False, State.RESTARTING), no_action, message_contains("tiny-1-1", "node1", "60 s")),
     ),
-    Row(
+    Case(
         "a lost pod is replaced in the next attempt",
-        nobody_hears(world(job(restarting()), PODS, {0: quiet(0, 2), 1: trains(1)}), 1),
+        isolate_pod(world(job(restarting()), PODS, {0: quiet(0, 2), 1: trains(1)}), 1),
         Reason.POD_LOST,
-        every(attempt(2, False, State.RESTARTING), deletes("tiny-1-1")),
+        all_of(attempt(2, False, State.RESTARTING), deletes("tiny-1-1")),
     ),
     # Failures
-    Row(
+    Case(
         "a killed rank",
         world(job(status()), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
-        every(
+        all_of(
             attempt(2, False, State.RESTARTING),
             runs(),
-            says("rank 1", "SIGKILL", "step 17"),
+            message_contains("rank 1", "SIGKILL", "step 17"),
             lambda p: p.urgent and p.status.parent == 1 and p.status.restarts.software == 1 and no_action(p),
         ),
     ),
-    Row(
+    Case(
         "the first to die is the cause",
         world(job(status()), PODS, {0: BROKEN, 1: KILLED}),
         Reason.RANK_KILLED,
-        says("rank 1"),
+        message_contains("rank 1"),
     ),
-    Row(
+    Case(
         "without watchdog it fails",
         world(job(status(), watchdog=False), PODS, ONE_DEAD),
         Reason.WATCHDOG_OFF,
-        every(attempt(1, True, State.FAILED), says("SIGKILL", 'ciuic.io/watchdog: "true"')),
+        all_of(attempt(1, True, State.FAILED), message_contains("SIGKILL", 'ciuic.io/watchdog: "true"')),
     ),
-    Row(
+    Case(
         "a deleted pod",
         world(job(status()), (pod(0), pod(1, deleting=True)), {0: trains(0)}),
         Reason.POD_DELETED,
-        every(
+        all_of(
             attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1 and p.status.budget is None
         ),
     ),
-    Row(
+    Case(
         "a pod that vanished",
         world(job(status()), (pod(0),), {0: trains(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "an evicted pod",
         world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="Evicted")), {0: trains(0)}),
         Reason.POD_EVICTED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a pod evicted for disk pressure",
         world(job(status()), (pod(0), full_disk("3Gi")), {0: trains(0)}),
         Reason.POD_EVICTED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a pod that has filled its node's disk",
         world(job(status()), (pod(0), full_disk("830Gi")), {0: trains(0)}),
         Reason.STORAGE_EXCEEDED,
-        says("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
+        message_contains("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
     ),
-    Row(
+    Case(
         "a pod whose node was deleted",
         world(job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: trains(0)}),
         Reason.NODE_LOST,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
-    Row(
+    Case(
         "a pod evicted for exceeding its storage limit",
-        world(job(status()), (pod(0), OVER_ITS_LIMIT), {0: trains(0)}),
+        world(job(status()), (pod(0), OVER_STORAGE_LIMIT), {0: trains(0)}),
         Reason.STORAGE_EXCEEDED,
-        every(
+        all_of(
             attempt(2, False, State.RESTARTING),
-            says('volume "cache" exceeds the limit "1Gi"; raise cache.size'),
+            message_contains('volume "cache" exceeds the limit "1Gi"; raise cache.size'),
             lambda p: p.status.restarts.software == 1 and p.status.budget is not None,
         ),
     ),
-    Row(
+    Case(
         "a storage eviction whose cause is reported late",
         world(
-            job(status(attempt=2, **ASKED_TO_END)),
-            (pod(0), OVER_ITS_LIMIT, pod(1, 2)),
+            job(status(attempt=2, **AFTER_POD_DELETION)),
+            (pod(0), OVER_STORAGE_LIMIT, pod(1, 2)),
             {0: trains(0, 2), 1: trains(1, 2)},
         ),
         Reason.STORAGE_EXCEEDED,
-        every(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
+        all_of(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
     ),
-    Row(
+    Case(
         "three storage evictions are a crash loop",
         world(
-            job(status(failure_history=ledger(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed"))),
-            (pod(0), OVER_ITS_LIMIT),
+            job(
+                status(
+                    failure_history=make_history(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed")
+                )
+            ),
+            (pod(0), OVER_STORAGE_LIMIT),
             {0: trains(0)},
         ),
         Reason.CRASH_LOOP,
-        every(attempt(1, True, State.FAILED), says("3 times without progress past step 17", "cache.size")),
+        all_of(attempt(1, True, State.FAILED), message_contains("3 times without progress past step 17", "cache.size")),
     ),
-    Row(
+    Case(
         "an eviction explains the failures of peers",
         world(job(status()), (pod(0), pod(1, status_reason="EvictionByEvictionAPI")), {0: BROKEN, 1: trains(1)}),
         Reason.POD_EVICTED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
     ),
-    Row(
+    Case(
         "a pod evicted by a taint",
-        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": WELL}),
+        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": READY_NODE}),
         Reason.POD_EVICTED,
-        every(attempt(2, False, State.RESTARTING), says("was evicted for a taint of its node")),
+        all_of(attempt(2, False, State.RESTARTING), message_contains("was evicted for a taint of its node")),
     ),
-    Row(
+    Case(
         "a pod evicted from an unready node",
-        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(WELL, ready=False)}),
+        world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(READY_NODE, ready=False)}),
         Reason.NODE_LOST,
-        says("is lost with its node"),
+        message_contains("is lost with its node"),
     ),
-    Row(
+    Case(
         "a failed pod",
         world(job(status()), (pod(0), pod(1, phase="Failed", exit_message="exit code 3")), {0: trains(0)}),
         Reason.POD_FAILED,
-        says("exit code 3"),
+        message_contains("exit code 3"),
     ),
-    Row(
+    Case(
         "a container that was restarted",
         world(
             job(status()),
@@ -254,9 +258,9 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.AGENT_RESTARTED,
-        says("OOM"),
+        message_contains("OOM"),
     ),
-    Row(
+    Case(
         "a container that was out of memory",
         world(
             job(status()),
@@ -267,9 +271,9 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.AGENT_RESTARTED,
-        says("OOMKilled, exit code 137; raise limits.memory"),
+        message_contains("OOMKilled, exit code 137; raise limits.memory"),
     ),
-    Row(
+    Case(
         "an OOM kill explains the failures of peers",
         world(
             job(status()),
@@ -277,11 +281,11 @@ ROWS: tuple[Row, ...] = (
             {0: BROKEN, 1: report(1, 1, AgentState.EXITED, failure=AgentFailure(reason="AgentRestarted", message=""))},
         ),
         Reason.AGENT_RESTARTED,
-        says("slot 1", "raise limits.memory"),
+        message_contains("slot 1", "raise limits.memory"),
     ),
-    Row(
+    Case(
         "an OOM-killed container in CrashLoopBackOff",
-        silent(
+        disconnect_agent(
             world(
                 job(status()),
                 (
@@ -294,9 +298,9 @@ ROWS: tuple[Row, ...] = (
             6.0,
         ),
         Reason.AGENT_RESTARTED,
-        says("slot 1", "raise limits.memory"),
+        message_contains("slot 1", "raise limits.memory"),
     ),
-    Row(
+    Case(
         "a sidecar in CrashLoopBackOff is ignored",
         world(
             job(status()),
@@ -306,79 +310,79 @@ ROWS: tuple[Row, ...] = (
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "an agent that lost its state",
         world(job(status()), PODS, {0: trains(0), 1: quiet(1, 0)}),
         Reason.AGENT_RESTARTED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a rank that stopped by itself",
         world(job(status()), PODS, {0: ended(0, 75), 1: ended(1, 75)}),
         Reason.RANK_STOPPED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "an unexplained stop waits for its cause",
         world(job(status()), PODS, {0: stopped(0, 1.0), 1: trains(1)}),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
+        all_of(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
-    Row(
+    Case(
         "the wait for the cause of a stop times out",
         world(job(status()), PODS, {0: stopped(0, 6.0), 1: trains(1)}),
         Reason.RANK_STOPPED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a rank failure waits for a recently disconnected peer",
-        silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 2.0),
+        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 2.0),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_action),
+        all_of(attempt(1, True, State.RUNNING), no_action),
     ),
-    Row(
+    Case(
         "the wait for a disconnected peer times out",
-        silent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 6.0),
+        disconnect_agent(world(job(status()), PODS, {0: BROKEN, 1: trains(1)}), 1, 6.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a rank failure waits for agents after an operator restart",
         replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=12.0),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_action),
+        all_of(attempt(1, True, State.RUNNING), no_action),
     ),
-    Row(
+    Case(
         "the wait for reconnecting agents times out",
         replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=16.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a connection error waits for the peer's next report",
-        heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.6),
+        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.6),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
+        all_of(attempt(1, True, State.RUNNING), no_action, lambda p: p.recheck_after == 1.0),
     ),
-    Row(
+    Case(
         "a connection error is the cause if the peer is healthy",
-        heard_ago(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.05),
+        with_heartbeat_age(world(job(status()), PODS, {0: LOST_PEER, 1: trains(1)}), 1, 0.05),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "failure order accounts for the age of reports",
-        heard_ago(world(job(status()), PODS, {0: LATER, 1: KILLED}), 1, 0.9),
+        with_heartbeat_age(world(job(status()), PODS, {0: FAILED_SECOND, 1: KILLED}), 1, 0.9),
         Reason.RANK_KILLED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].rank == 1),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].rank == 1),
     ),
-    Row(
+    Case(
         "exit code 0 before the last step is a failure",
         world(job(status()), PODS, {0: ended(0, 0), 1: ended(1, 0)}),
         Reason.RANK_STOPPED,
-        every(attempt(2, False, State.RESTARTING), says("before its last step")),
+        all_of(attempt(2, False, State.RESTARTING), message_contains("before its last step")),
     ),
-    Row(
+    Case(
         "a checkpoint that cannot be restored",
         world(
             job(status()),
@@ -393,64 +397,70 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORE_FAILED,
         lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(16, 1)],
     ),
-    Row(
+    Case(
         "the final checkpoint cannot be restored",
         world(job(FROM_100), PODS, {0: report(0, 2, AgentState.QUIESCED, restore_failed=DAMAGED), 1: quiet(1, 2)}),
         Reason.RESTORE_FAILED,
-        every(
+        all_of(
             attempt(3, False, State.RESTARTING),
             lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(100, 1)],
         ),
     ),
-    Row(
+    Case(
         "a failure after the final checkpoint was abandoned",
         world(job(FROM_90), PODS, {0: trains(0, 3, 93, run=run_state(3, manifests=MANIFESTS)), 1: ended(1, -9, 3, 93)}),
         Reason.RANK_KILLED,
-        every(
+        all_of(
             attempt(4, False, State.RESTARTING),
             lambda p: p.status.last_committed is not None and p.status.last_committed.step == 90,
         ),
     ),
-    Row(
+    Case(
         "a failure after the last step's checkpoint is in S3",
         world(job(status(last_committed=committed(100))), PODS, {0: trains(0, 1, 100), 1: ended(1, -9, 1, 100)}),
         Reason.COMPLETED,
-        every(attempt(1, True, State.COMPLETE), says("The last checkpoint is at step 100")),
+        all_of(attempt(1, True, State.COMPLETE), message_contains("The last checkpoint is at step 100")),
     ),
-    Row(
+    Case(
         "the third identical failure without progress",
-        world(job(status(failure_history=ledger(17, 17), highest_step=17)), PODS, ONE_DEAD),
+        world(job(status(failure_history=make_history(17, 17), highest_step=17)), PODS, ONE_DEAD),
         Reason.CRASH_LOOP,
-        every(attempt(1, True, State.FAILED), no_action),
+        all_of(attempt(1, True, State.FAILED), no_action),
     ),
-    Row(
+    Case(
         "identical failures with progress cause a restart",
-        world(job(status(failure_history=ledger(3, 9), highest_step=9)), PODS, ONE_DEAD),
+        world(job(status(failure_history=make_history(3, 9), highest_step=9)), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "progress after restoring an old checkpoint is not a crash loop",
         world(
-            job(status(failure_history=ledger(130, 150), highest_step=199, goodput=accounts.opened(NOW, 170))),
+            job(status(failure_history=make_history(130, 150), highest_step=199, goodput=accounts.opened(NOW, 170))),
             PODS,
             ONE_DEAD,
         ),
         Reason.RANK_KILLED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].step == 170),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.failure_history[-1].step == 170),
     ),
-    Row(
+    Case(
         "a script with three identical failures in an hour",
-        world(job(status(failure_history=ledger(17, 17), highest_step=17), command=["python", "x.py"]), PODS, ONE_DEAD),
+        world(
+            job(status(failure_history=make_history(17, 17), highest_step=17), command=["python", "x.py"]),
+            PODS,
+            ONE_DEAD,
+        ),
         Reason.CRASH_LOOP,
         lambda p: p.message.startswith("The job failed 3 times in 3600 s. Rank 1"),
     ),
-    Row(
+    Case(
         "a script with identical failures long ago",
         world(
             job(
                 status(
-                    failure_history=tuple(e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in ledger(17, 17)),
+                    failure_history=tuple(
+                        e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in make_history(17, 17)
+                    ),
                     highest_step=17,
                 ),
                 command=["python", "x.py"],
@@ -461,25 +471,25 @@ ROWS: tuple[Row, ...] = (
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a disruption is exempt from the restart limit",
         world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: trains(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "the restart limit is exceeded",
         world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RESTART_LIMIT_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
     ),
-    Row(
+    Case(
         "restarts outside the window do not count",
         world(job(status(budget=RestartBudget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
         Reason.RANK_KILLED,
         lambda p: p.status.budget is not None and p.status.budget.used == 1,
     ),
-    Row(
+    Case(
         "a terminating node is drained",
         world(
             job(status()),
@@ -488,10 +498,10 @@ ROWS: tuple[Row, ...] = (
             nodes={"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
         ),
         Reason.DRAINING,
-        every(
+        all_of(
             deletes("tiny-1-1"),
             attempt(1, True, State.RUNNING),
-            says("Node node1 is about to be terminated (taint karpenter"),
+            message_contains("Node node1 is about to be terminated (taint karpenter"),
         ),
     ),
 )

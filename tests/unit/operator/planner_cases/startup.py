@@ -24,68 +24,68 @@ from tests.support.builders import (
     world,
 )
 from tests.unit.operator.planner_cases.fixtures import (
-    FIRST,
     MEMORY_20,
+    NEW_STATUS,
     NUMBERED,
-    Row,
+    Case,
+    all_of,
     attempt,
     creates,
-    every,
     from_zero,
+    message_contains,
     restores,
     runs,
-    says,
 )
 
-ROWS: tuple[Row, ...] = (
+CASES: tuple[Case, ...] = (
     # Startup
-    Row(
+    Case(
         "a new job gets all its pods at once",
         world(job()),
         Reason.CREATING_PODS,
-        every(creates(0, 1), lambda p: p.status.next_incarnation == 2 and p.urgent),
+        all_of(creates(0, 1), lambda p: p.status.next_incarnation == 2 and p.urgent),
     ),
-    Row(
+    Case(
         "a quota refusal is reported, and one pod is retried",
         world(job(), refused="pods is forbidden: exceeded quota: pods"),
         Reason.POD_CONFIG_ERROR,
-        every(creates(0), says("exceeded quota"), lambda p: p.urgent),
+        all_of(creates(0), message_contains("exceeded quota"), lambda p: p.urgent),
     ),
-    Row(
+    Case(
         "pods of a deleted job with the same name terminate first",
         world(job(), foreign_pods=("tiny-0-0",)),
         Reason.WAITING_FOR_OLD_PODS,
-        every(creates(), says("tiny-0-0")),
+        all_of(creates(), message_contains("tiny-0-0")),
     ),
-    Row(
+    Case(
         "an unschedulable pod",
-        world(job(FIRST), (pod(0, phase="Pending", unschedulable="0/1 nodes: cpu"), pod(1))),
+        world(job(NEW_STATUS), (pod(0, phase="Pending", unschedulable="0/1 nodes: cpu"), pod(1))),
         Reason.UNSCHEDULABLE,
-        says("tiny-0-0", "0/1 nodes"),
+        message_contains("tiny-0-0", "0/1 nodes"),
     ),
-    Row(
+    Case(
         "a pod that the kubelet cannot start",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             (pod(0, phase="Pending", waiting_reason="ContainerCreating"), pod(1)),
             held_up={pod(0).uid: 'FailedMount: configmap "helo" not found'},
         ),
         Reason.POD_CONFIG_ERROR,
-        says("tiny-0-0", 'FailedMount: configmap "helo" not found'),
+        message_contains("tiny-0-0", 'FailedMount: configmap "helo" not found'),
     ),
-    Row(
+    Case(
         "an image that does not exist",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             (pod(0), pod(1, phase="Pending", waiting_reason="ImagePullBackOff", waiting_message="not found")),
         ),
         Reason.IMAGE_UNAVAILABLE,
-        says("tiny-1-1", "not found"),
+        message_contains("tiny-1-1", "not found"),
     ),
-    Row(
+    Case(
         "a missing secret",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             (
                 pod(0),
                 pod(
@@ -97,42 +97,47 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
         Reason.POD_CONFIG_ERROR,
-        says('secret "s3" not found'),
+        message_contains('secret "s3" not found'),
     ),
-    Row(
+    Case(
         "an agent that keeps crashing",
         world(job(NUMBERED), (pod(0), pod(1, restarts=3, exit_message="exit code 1")), {0: quiet(0, 1)}),
         Reason.POD_FAILED,
-        says("tiny-1-1", "exit code 1"),
+        message_contains("tiny-1-1", "exit code 1"),
     ),
-    Row("agents connect", world(job(FIRST), PODS, {1: quiet(1, 0)}), Reason.WAITING_FOR_AGENTS, says("tiny-0-0")),
-    Row(
+    Case(
+        "agents connect",
+        world(job(NEW_STATUS), PODS, {1: quiet(1, 0)}),
+        Reason.WAITING_FOR_AGENTS,
+        message_contains("tiny-0-0"),
+    ),
+    Case(
         "S3 is unreachable at startup",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {0: quiet(0, 0, run=run_state(0, store=StoreState.UNREACHABLE, message="timeout")), 1: quiet(1, 0)},
         ),
         Reason.WAITING_FOR_STORE,
-        says("timeout"),
+        message_contains("timeout"),
     ),
-    Row(
+    Case(
         "wrong credentials",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {0: quiet(0, 0, run=run_state(0, store=StoreState.REFUSED, message="403 for bucket ckpt")), 1: quiet(1, 0)},
         ),
         Reason.STORE_REFUSED,
-        says("403 for bucket ckpt"),
+        message_contains("403 for bucket ckpt"),
     ),
-    Row(
+    Case(
         "the first attempt gets a number",
-        world(job(FIRST), PODS, {0: quiet(0, 0, run=run_state(0, owner=None)), 1: quiet(1, 0)}),
+        world(job(NEW_STATUS), PODS, {0: quiet(0, 0, run=run_state(0, owner=None)), 1: quiet(1, 0)}),
         Reason.WAITING_FOR_AGENTS,
-        every(attempt(1, False, State.PENDING), lambda p: p.urgent and runs()(p)),
+        all_of(attempt(1, False, State.PENDING), lambda p: p.urgent and runs()(p)),
     ),
-    Row(
+    Case(
         "S3 becomes unreachable before the run is claimed",
         world(
             job(NUMBERED),
@@ -143,19 +148,19 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.WAITING_FOR_STORE,
-        says("timeout"),
+        message_contains("timeout"),
     ),
-    Row(
+    Case(
         "a run copied without its attempt records",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {0: quiet(0, 0, run=run_state(0, owner=None, manifests=(checkpoint(5000, 3),))), 1: quiet(1, 0)},
         ),
         Reason.WAITING_FOR_AGENTS,
-        every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
+        all_of(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
     ),
-    Row(
+    Case(
         "a checkpoint without an attempt record is restored",
         world(
             job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
@@ -165,16 +170,16 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(5000, 3, "s3", "s3"),
     ),
-    Row(
+    Case(
         "deadlines do not run while the spec is invalid",
         world(job(problems=((Reason.INVALID_SPEC, "both"),), runPolicy={"startupDeadlineSeconds": 60})),
         Reason.INVALID_SPEC,
         lambda p: p.status.start_time is None,
     ),
-    Row(
+    Case(
         "the first attempt is numbered above all earlier attempts",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {
                 0: quiet(
@@ -192,26 +197,26 @@ ROWS: tuple[Row, ...] = (
             owner_alive=False,
         ),
         Reason.WAITING_FOR_AGENTS,
-        every(
+        all_of(
             attempt(6, False, State.PENDING),
             lambda p: p.status.parent == 3,
             lambda p: any(d.take_over == "dead" and d.claim for d in p.directives.values()),
         ),
     ),
-    Row(
+    Case(
         "a deleted status is rebuilt from the agents' latest commits",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {0: trains(0, 3, upload=UploadState(committed=checkpoint(30, 3))), 1: trains(1, 3)},
         ),
         Reason.WAITING_FOR_AGENTS,
-        every(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
+        all_of(attempt(4, False, State.PENDING), lambda p: p.status.parent == 3),
     ),
-    Row(
+    Case(
         "another existing job owns the run",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {
                 0: quiet(
@@ -224,12 +229,12 @@ ROWS: tuple[Row, ...] = (
             owner_alive=True,
         ),
         Reason.RUN_OWNED,
-        every(says("team/first"), lambda p: p.status.attempt == 0),
+        all_of(message_contains("team/first"), lambda p: p.status.attempt == 0),
     ),
-    Row(
+    Case(
         "the run's owner has not been looked up yet",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {
                 0: quiet(0, 0, run=run_state(0, owner=Owner(uid="other", cluster="cluster-1", namespace="team"))),
@@ -239,30 +244,30 @@ ROWS: tuple[Row, ...] = (
         Reason.SELECTING_CHECKPOINT,
         lambda p: p.status.attempt == 0,
     ),
-    Row(
+    Case(
         "the run's owner is in another cluster",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))), 1: quiet(1, 0)},
         ),
         Reason.RUN_OWNED_BY_OTHER_CLUSTER,
-        says("ciuic.io/take-over-run: far"),
+        message_contains("ciuic.io/take-over-run: far"),
     ),
-    Row(
+    Case(
         "the annotation allows a takeover from another cluster",
         world(
-            job(FIRST, take_over="far"),
+            job(NEW_STATUS, take_over="far"),
             PODS,
             {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2", attempt=2))), 1: quiet(1, 0)},
         ),
         Reason.WAITING_FOR_AGENTS,
         attempt(3, False, State.PENDING),
     ),
-    Row(
+    Case(
         "resume Never with existing checkpoints",
         world(
-            job(FIRST, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
+            job(NEW_STATUS, checkpoint={"path": "s3://ckpt/a", "resume": "Never"}),
             PODS,
             {
                 0: quiet(0, 0, run=run_state(0, manifests=(checkpoint(8),), attempts=(Attempt(attempt=1),))),
@@ -272,10 +277,10 @@ ROWS: tuple[Row, ...] = (
         Reason.RUN_HAS_CHECKPOINTS,
         lambda p: p.status.state is State.FAILED,
     ),
-    Row(
+    Case(
         "checkpoints of another model",
         world(
-            job(FIRST),
+            job(NEW_STATUS),
             PODS,
             {
                 0: quiet(
@@ -291,7 +296,7 @@ ROWS: tuple[Row, ...] = (
         Reason.CHECKPOINT_INCOMPATIBLE,
         lambda p: p.status.state is State.FAILED and '"other" is malformed' in p.message,
     ),
-    Row(
+    Case(
         "a check failed in a pod",
         world(
             job(NUMBERED),
@@ -308,33 +313,33 @@ ROWS: tuple[Row, ...] = (
             },
         ),
         Reason.PREFLIGHT_FAILED,
-        every(says("slot 1", "eth0"), runs()),
+        all_of(message_contains("slot 1", "eth0"), runs()),
     ),
-    Row(
+    Case(
         "preflight is still running",
         world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1, preflight=None)}),
         Reason.QUIESCING,
         runs(),
     ),
-    Row(
+    Case(
         "ranks do not start before the run is claimed",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiet(1, 1)}),
         Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
-    Row(
+    Case(
         "ranks do not start with an outdated scan of the run",
         world(job(NUMBERED), PODS, {0: quiet(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiet(1, 1)}),
         Reason.SELECTING_CHECKPOINT,
         runs(),
     ),
-    Row(
+    Case(
         "a new run starts at step 0",
         world(job(NUMBERED), PODS, {0: quiet(0, 1), 1: quiet(1, 1)}),
         Reason.FIRST_START,
-        every(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
+        all_of(from_zero, runs(0, 1), attempt(1, True, State.STARTING), lambda p: p.urgent),
     ),
-    Row(
+    Case(
         "a resubmitted job resumes its run",
         world(
             job(
@@ -355,13 +360,13 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(16, 3, "s3", "s3"),
     ),
-    Row(
+    Case(
         "a custom script starts without checkpoint storage",
         world(job(NUMBERED, command=["python", "x.py"]), PODS, {0: quiet(0, 1, run=None), 1: quiet(1, 1)}),
         Reason.SCRIPT_STARTED,
-        every(from_zero, runs(0, 1), lambda p: p.status.step is None),
+        all_of(from_zero, runs(0, 1), lambda p: p.status.step is None),
     ),
-    Row(
+    Case(
         "a custom script restores a managed checkpoint",
         world(
             job(
@@ -375,7 +380,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         restores(20, 1, "memory", "memory"),
     ),
-    Row(
+    Case(
         "a snapshot leaves the status when all pods are gone",
         world(
             job(
@@ -391,7 +396,7 @@ ROWS: tuple[Row, ...] = (
         Reason.CRASH_LOOP,
         lambda p: p.status.last_checkpoint == committed(16),
     ),
-    Row(
+    Case(
         "a snapshot leaves the status when one shard is lost",
         world(
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
@@ -404,7 +409,7 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         lambda p: p.status.last_checkpoint == committed(16),
     ),
-    Row(
+    Case(
         "a complete snapshot stays in the status",
         world(
             job(restarting(last_committed=committed(16), last_checkpoint=MEMORY_20)),
@@ -417,9 +422,9 @@ ROWS: tuple[Row, ...] = (
         Reason.RESTORING,
         lambda p: p.status.last_checkpoint == MEMORY_20,
     ),
-    Row(
+    Case(
         "a custom script gets its attempt number immediately",
-        world(job(FIRST, command=["python", "x.py"]), PODS, {}),
+        world(job(NEW_STATUS, command=["python", "x.py"]), PODS, {}),
         Reason.WAITING_FOR_AGENTS,
         attempt(1, False, State.PENDING),
     ),

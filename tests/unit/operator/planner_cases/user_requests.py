@@ -5,94 +5,96 @@ from ciuic_api.wire.messages import LogObservation
 from ciuic_operator.core.model import World
 from tests.support.builders import PODS, State, job, pod, quiet, replace, restarting, status, trains, world
 from tests.unit.operator.planner_cases.fixtures import (
-    BEATS,
     COLLECTED,
-    ELSEWHERE,
     HEALTHY,
     HOUR_AGO,
     JUST_NOW,
     LONG_AGO,
+    MISMATCHED_PODS,
+    MISSING_LINE,
     NUMBERED,
     ONE_DEAD,
-    WAITED_FOR,
-    Row,
-    asked_for,
+    RECURRING_RULE,
+    Case,
+    all_of,
     attempt,
-    avoiding,
     deletes,
-    every,
-    in_two,
+    disconnect_agent,
+    exclude_nodes,
+    log_rule_world,
+    message_contains,
     no_action,
-    no_restart_but_told,
-    printed,
-    says,
-    silent,
+    only_warns,
+    request_restart,
+    second_attempt_reports,
 )
 
 
-def in_old_words(of: World) -> World:
+def with_changed_pattern(base: World) -> World:
     """Change the log rule's pattern in the spec while the agents still report the old one."""
-    watching = of.job.watching
-    rules = tuple(rule.model_copy(update={"pattern": "^boom!$"}) for rule in watching.log_rules)
-    watchdog = watching.model_copy(update={"log_rules": rules})
-    return replace(of, job=replace(of.job, spec=of.job.spec.model_copy(update={"watchdog": watchdog})))
+    original = base.job.watching
+    rules = tuple(rule.model_copy(update={"pattern": "^boom!$"}) for rule in original.log_rules)
+    watchdog = original.model_copy(update={"log_rules": rules})
+    return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update={"watchdog": watchdog})))
 
 
-ROWS: tuple[Row, ...] = (
+CASES: tuple[Case, ...] = (
     # Another operator installation
-    Row(
+    Case(
         "pods of another installation keep training",
-        world(job(status()), ELSEWHERE, {}),
+        world(job(status()), MISMATCHED_PODS, {}),
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "pods of another installation are replaced at the next restart",
         world(job(restarting()), (pod(0, hub="wss://there#1"), pod(1)), {1: quiet(1, 2)}),
         Reason.CREATING_PODS,
         deletes("tiny-0-0"),
     ),
     # Log rules
-    Row(
+    Case(
         "a matching line restarts the job",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)}
         ),
         Reason.LOG_RULE_TRIGGERED,
-        every(
+        all_of(
             attempt(2, False, State.RESTARTING),
-            says("rank 1 (slot 1, pod tiny-1-1, node node1) printed what log rule boom looks for: boom!"),
+            message_contains("rank 1 (slot 1, pod tiny-1-1, node node1) printed what log rule boom looks for: boom!"),
             lambda p: (
                 p.status.restarts.software == 1 and p.status.failure_history[-1].fingerprint == "LogRuleTriggered/boom"
             ),
         ),
     ),
-    Row(
+    Case(
         "a match from an agent that reports no pattern",
-        printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)}, old=True),
+        log_rule_world(
+            {"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)}, old=True
+        ),
         Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a match of an outdated pattern is ignored",
-        in_old_words(
-            printed({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)})
+        with_changed_pattern(
+            log_rule_world({"name": "boom", "pattern": "boom"}, {1: LogObservation(name="boom", rank=1, **JUST_NOW)})
         ),
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "action Fail fails the job",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
         ),
         Reason.LOG_RULE_TRIGGERED,
-        every(attempt(1, True, State.FAILED), says("the rule's action is Fail")),
+        all_of(attempt(1, True, State.FAILED), message_contains("the rule's action is Fail")),
     ),
-    Row(
+    Case(
         "action Fail takes precedence over a rank failure",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
             exit_code=1,
@@ -100,10 +102,10 @@ ROWS: tuple[Row, ...] = (
         Reason.LOG_RULE_TRIGGERED,
         attempt(1, True, State.FAILED),
     ),
-    Row(
+    Case(
         "action Fail is ignored when a pod is lost",
         replace(
-            printed(
+            log_rule_world(
                 {"name": "boom", "pattern": "boom", "action": "Fail"},
                 {0: LogObservation(name="boom", rank=0, line="boom!", **JUST_NOW)},
             ),
@@ -112,9 +114,9 @@ ROWS: tuple[Row, ...] = (
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "action Fail is ignored when the rank exited successfully",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom", "action": "Fail"},
             {1: LogObservation(name="boom", rank=1, line="boom!", **JUST_NOW)},
             exit_code=0,
@@ -122,57 +124,59 @@ ROWS: tuple[Row, ...] = (
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "action Notify only warns",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom", "action": "Notify"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
         ),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_restart_but_told),
+        all_of(attempt(1, True, State.RUNNING), only_warns),
     ),
-    Row(
+    Case(
         "an invalid pattern is reported and ignored",
-        printed({"name": "boom", "pattern": "boom!{,3}"}, {}),
+        log_rule_world({"name": "boom", "pattern": "boom!{,3}"}, {}),
         Reason.TRAINING,
-        no_restart_but_told,
+        only_warns,
     ),
-    Row(
+    Case(
         "mode Notify only warns about a match",
-        printed(
+        log_rule_world(
             {"name": "boom", "pattern": "boom"},
             {0: LogObservation(name="boom", line="boom!", **JUST_NOW)},
             mode="Notify",
         ),
         Reason.TRAINING,
-        every(attempt(1, True, State.RUNNING), no_restart_but_told),
+        all_of(attempt(1, True, State.RUNNING), only_warns),
     ),
-    Row(
+    Case(
         "a built-in rule is ignored while the rank makes progress",
-        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}),
+        log_rule_world(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "a built-in rule requests diagnostics when the rank stalls",
-        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, unmoved_seconds=25.0),
+        log_rule_world(
+            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, stalled_seconds=25.0
+        ),
         Reason.STALLED,
-        every(attempt(1, True, State.RUNNING), says("CUDA error", "Collecting stack traces")),
+        all_of(attempt(1, True, State.RUNNING), message_contains("CUDA error", "Collecting stack traces")),
     ),
-    Row(
+    Case(
         "a built-in rule restarts the job after diagnostics",
-        printed(
+        log_rule_world(
             None,
             {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
-            unmoved_seconds=25.0,
+            stalled_seconds=25.0,
             **COLLECTED,
         ),
         Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "output during diagnostics does not cancel the restart",
-        printed(
+        log_rule_world(
             None,
             {
                 0: LogObservation(
@@ -183,71 +187,78 @@ ROWS: tuple[Row, ...] = (
                     first_seconds_ago=41.0,
                 )
             },
-            silent_seconds=(20.0, 20.0),
+            no_output_seconds=(20.0, 20.0),
             **COLLECTED,
         ),
         Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a built-in rule is ignored if progress followed the match",
-        printed(None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, unmoved_seconds=25.0),
+        log_rule_world(
+            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, stalled_seconds=25.0
+        ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "a built-in rule restarts a script whose output stopped",
-        printed(
+        log_rule_world(
             None,
             {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)},
-            silent_seconds=(24.0, 21.0),
+            no_output_seconds=(24.0, 21.0),
             **COLLECTED,
         ),
         Reason.LOG_RULE_TRIGGERED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a built-in rule is ignored while another rank prints",
-        printed(
-            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, silent_seconds=(24.0, 5.0)
+        log_rule_world(
+            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **LONG_AGO)}, no_output_seconds=(24.0, 5.0)
         ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "a built-in rule is ignored if output followed the match",
-        printed(
-            None, {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)}, silent_seconds=(3600.0, 200.0)
+        log_rule_world(
+            None,
+            {0: LogObservation(name="cuda-fatal", line="CUDA error", **HOUR_AGO)},
+            no_output_seconds=(3600.0, 200.0),
         ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "a missing line requests diagnostics",
-        printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}),
+        log_rule_world(RECURRING_RULE, {0: MISSING_LINE, 1: MISSING_LINE}),
         Reason.STALLED,
-        every(
+        all_of(
             attempt(1, True, State.RUNNING),
-            says("beats", "within 60 s", "Collecting stack traces"),
+            message_contains("beats", "within 60 s", "Collecting stack traces"),
             lambda p: {d.diagnostics_request_id for d in p.directives.values()} == {1},
         ),
     ),
-    Row(
+    Case(
         "a missing line restarts the job after diagnostics",
-        printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}, **COLLECTED),
+        log_rule_world(RECURRING_RULE, {0: MISSING_LINE, 1: MISSING_LINE}, **COLLECTED),
         Reason.LOG_RULE_TRIGGERED,
-        every(attempt(2, False, State.RESTARTING), lambda p: p.status.diagnostics_request_time is None),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.diagnostics_request_time is None),
     ),
-    Row(
+    Case(
         "an expected line from one rank is enough",
-        printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, seen_seconds_ago=20.0)}),
+        log_rule_world(
+            RECURRING_RULE,
+            {0: MISSING_LINE, 1: LogObservation(name="beats", watched_seconds=90.0, seen_seconds_ago=20.0)},
+        ),
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "an expected line stops recurring",
-        printed(
-            BEATS,
+        log_rule_world(
+            RECURRING_RULE,
             {
                 0: LogObservation(name="beats", watched_seconds=900.0, seen_seconds_ago=400.0),
                 1: LogObservation(name="beats", watched_seconds=900.0, seen_seconds_ago=310.0),
@@ -255,26 +266,28 @@ ROWS: tuple[Row, ...] = (
             **COLLECTED,
         ),
         Reason.LOG_RULE_TRIGGERED,
-        says("for more than 300 s", "beats"),
+        message_contains("for more than 300 s", "beats"),
     ),
-    Row(
+    Case(
         "no line is expected after the stop pattern",
-        printed(BEATS, {0: WAITED_FOR, 1: LogObservation(name="beats", watched_seconds=90.0, stopped=True)}),
+        log_rule_world(
+            RECURRING_RULE, {0: MISSING_LINE, 1: LogObservation(name="beats", watched_seconds=90.0, stopped=True)}
+        ),
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "a missing line is ignored while an agent is disconnected",
-        silent(printed(BEATS, {0: WAITED_FOR, 1: WAITED_FOR}), 1, 7.0),
+        disconnect_agent(log_rule_world(RECURRING_RULE, {0: MISSING_LINE, 1: MISSING_LINE}), 1, 7.0),
         Reason.TRAINING,
         no_action,
     ),
     # Manual restarts
-    Row(
+    Case(
         "a manual restart",
-        asked_for(HEALTHY, "2026-11-30T12:00:00Z"),
+        request_restart(HEALTHY, "2026-11-30T12:00:00Z"),
         Reason.RESTART_REQUESTED,
-        every(
+        all_of(
             attempt(2, False, State.RESTARTING),
             no_action,
             lambda p: (
@@ -284,52 +297,54 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    Row(
+    Case(
         "a manual restart without the watchdog",
-        asked_for(world(job(status(), watchdog=False), PODS, {0: trains(0), 1: trains(1)}), "again"),
+        request_restart(world(job(status(), watchdog=False), PODS, {0: trains(0), 1: trains(1)}), "again"),
         Reason.RESTART_REQUESTED,
         attempt(2, False, State.RESTARTING),
     ),
-    Row(
+    Case(
         "a restart request is handled only once",
-        asked_for(world(job(status(handled_restart_request="again")), PODS, {0: trains(0), 1: trains(1)}), "again"),
+        request_restart(
+            world(job(status(handled_restart_request="again")), PODS, {0: trains(0), 1: trains(1)}), "again"
+        ),
         Reason.TRAINING,
         attempt(1, True, State.RUNNING),
     ),
-    Row(
+    Case(
         "a pending start satisfies a restart request",
-        asked_for(world(job(restarting()), PODS, in_two()), "again"),
+        request_restart(world(job(restarting()), PODS, second_attempt_reports()), "again"),
         Reason.NO_CHECKPOINT_YET,
-        every(attempt(2, True, State.RESTARTING), lambda p: p.status.handled_restart_request == "again"),
+        all_of(attempt(2, True, State.RESTARTING), lambda p: p.status.handled_restart_request == "again"),
     ),
-    Row(
+    Case(
         "a failure takes precedence over a restart request",
-        asked_for(world(job(status()), PODS, ONE_DEAD), "again"),
+        request_restart(world(job(status()), PODS, ONE_DEAD), "again"),
         Reason.RANK_KILLED,
         attempt(2, False, State.RESTARTING),
     ),
     # Manual node exclusion
-    Row(
+    Case(
         "a pod on an excluded node keeps training",
-        avoiding(HEALTHY, "node1"),
+        exclude_nodes(HEALTHY, "node1"),
         Reason.TRAINING,
         no_action,
     ),
-    Row(
+    Case(
         "a pod on an excluded node is replaced at the next restart",
-        avoiding(world(job(restarting()), PODS, in_two()), "node1"),
+        exclude_nodes(world(job(restarting()), PODS, second_attempt_reports()), "node1"),
         Reason.CREATING_PODS,
-        every(deletes("tiny-1-1"), says("excluded nodes: node1"), attempt(2, False, State.RESTARTING)),
+        all_of(deletes("tiny-1-1"), message_contains("excluded nodes: node1"), attempt(2, False, State.RESTARTING)),
     ),
-    Row(
+    Case(
         "an unscheduled pod is recreated when exclusions change",
         world(job(NUMBERED), (pod(0), pod(1, node=None, phase="Pending", avoids=("node7",)))),
         Reason.CREATING_PODS,
-        every(deletes("tiny-1-1"), says("excluded nodes: none")),
+        all_of(deletes("tiny-1-1"), message_contains("excluded nodes: none")),
     ),
-    Row(
+    Case(
         "the Unschedulable message lists excluded nodes",
-        avoiding(
+        exclude_nodes(
             world(
                 job(NUMBERED),
                 (pod(0), pod(1, node=None, phase="Pending", unschedulable="0/2 nodes", avoids=("node7",))),
@@ -337,6 +352,6 @@ ROWS: tuple[Row, ...] = (
             "node7",
         ),
         Reason.UNSCHEDULABLE,
-        says("0/2 nodes", "excluded nodes: node7"),
+        message_contains("0/2 nodes", "excluded nodes: node7"),
     ),
 )
