@@ -1,1 +1,1 @@
-"""The operator of DeepSeekJob: gather, decide, do. `planner` decides; `observe` and `execute` are its eyes and hands."""
+"""The DeepSeekJob operator observes each job, computes a plan with pure functions and executes that plan."""

@@ -1,7 +1,8 @@
-"""`python -m ciuic_operator`: starts every part in its order, and ends all of them together.
+"""This entry point starts the operator's components in order and shuts them down together.
 
-A start: Lease, certificate authority, caches of pods and nodes, hub, kopf. An end: loops, hub, kopf, Lease, alerts. Exit codes:
-0 stopped by a signal, 1 a part has ended (the pod starts again), 2 wrong settings, 3 another operator serves this cluster.
+Startup order: leader election Lease, certificate authority, pod and node caches, agent server, kopf.
+Shutdown order: reconcile loops, agent server, kopf, Lease, alerts.
+Exit codes: 0 stopped by a signal, 1 a component failed, 2 invalid settings, 3 another operator manages this cluster.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ T = TypeVar("T")
 
 
 class Stopped(Exception):
-    """A signal came while the start was under way."""
+    """The operator received SIGTERM or SIGINT during startup."""
 
 
 RECURSION_LIMIT = 12_000
@@ -83,7 +84,7 @@ async def serve(chosen: Settings) -> int:
     )
     try:
         await unless(stop, lease.acquire())
-        log.info("release %s holds the Lease", chosen.release)
+        log.info("release %s acquired the leader Lease", chosen.release)
         return await operate(chosen, kube, lease, metrics, probes, stop)
     except Stopped:
         return 0
@@ -100,9 +101,11 @@ async def serve(chosen: Settings) -> int:
 
 
 def collect_rarely() -> None:
-    """A collection walks all that lives and stops every job's loop meanwhile: for 20 ms because of modules and models, which stay
-    for good, and for a second once 10,000 agents are connected. A refused TLS handshake leaves 0.3 MB in 35 objects that only a
-    collection frees: no more than some hundreds of those may wait for it."""
+    """Run Python's garbage collector less often, because each collection pauses all reconcile loops.
+
+    Scanning long-lived modules and models takes 20 ms, and 10,000 agent connections take a second. Collection cannot be
+    disabled: each rejected TLS handshake leaves 0.3 MB in 35 objects that form reference cycles.
+    """
     gc.freeze()
     gc.set_threshold(10_000)
 
@@ -110,17 +113,17 @@ def collect_rarely() -> None:
 async def operate(
     chosen: Settings, kube: Kube, lease: Lease, metrics: Metrics, probes: Probes, stop: asyncio.Event
 ) -> int:
-    """Everything that needs the Lease, until a signal comes or a part ends."""
+    """Run the components that require leadership until a signal arrives or one of them stops. Return the exit code."""
     parts: Parts | None = None
     stop_kopf = asyncio.Event()
     tasks = {"lease": asyncio.create_task(lease.keep()), "signal": asyncio.create_task(stop.wait())}
     try:
-        cluster = await unless(stop, insist("the cluster's identity", kube.cluster_uid))
+        cluster = await unless(stop, insist("the cluster UID", kube.cluster_uid))
 
         async def obtain() -> Any:
             return await obtain_authority(kube, chosen.release_namespace, chosen.hub_ca_secret, machine_time())
 
-        authority = await unless(stop, insist("the hub's certificate authority", obtain))
+        authority = await unless(stop, insist("the agent server's certificate authority", obtain))
         parts = assemble(chosen, kube, lease.held, metrics, cluster, authority)
         tls = server_context(make_server(authority, chosen.hub_host, machine_time()))
         if chosen.webhook_port is not None:
@@ -132,12 +135,12 @@ async def operate(
         await unless(stop, asyncio.wait_for(parts.nodes.synced.wait(), None))
         await parts.hub.start(chosen.hub_port, tls)
         await unless(stop, insist("jobs", kube.list_job_keys))
-        tasks["sweep"] = asyncio.create_task(parts.sweep.run())
+        tasks["resync"] = asyncio.create_task(parts.sweep.run())
         tasks["alerts"] = asyncio.create_task(parts.alerts.run())
         tasks["events"] = asyncio.create_task(parts.events.run())
         tasks["lag"] = asyncio.create_task(probes.measure_lag())
         tasks["jobs"] = asyncio.create_task(parts.reconciler.run_out())
-        # Last: at its end kopf cancels every task that is younger than itself.
+        # Start kopf last: on exit, it cancels every task that was created after it.
         tasks["kopf"] = asyncio.create_task(watch_jobs(chosen, parts, stop, stop_kopf))
         probes.watch_over(parts.checks)
         probes.ready(True)
@@ -158,7 +161,7 @@ async def operate(
         for task in tasks.values():
             task.cancel()
         await asyncio.gather(*tasks.values(), return_exceptions=True)
-        await lease.give_up()  # nothing writes any more, and a successor need not wait for a chat server
+        await lease.give_up()  # Release it before flushing alerts, so the next leader does not wait for a chat server.
         if parts is not None:
             await parts.alerts.flush(STOP_SECONDS)
 
@@ -167,7 +170,7 @@ async def watch_jobs(chosen: Settings, parts: Parts, stop: asyncio.Event, stop_k
     ready = asyncio.Event()
 
     async def reclaim_signals() -> None:
-        # kopf takes the signals for itself and would cancel our loops in the middle of a pass.
+        # kopf installs its own signal handlers, which would cancel reconcile passes midway.
         await ready.wait()
         take_signals(stop)
 
@@ -180,7 +183,7 @@ async def watch_jobs(chosen: Settings, parts: Parts, stop: asyncio.Event, stop_k
             clusterwide=True,
             standalone=True,
             stop_flag=stop_kopf,
-            # By itself kopf looks for the user's name, which a container's user need not have.
+            # By default kopf looks up the user name, which may not exist in a container.
             identity=chosen.pod_name or "deepseekjob",
             ready_flag=ready,
         )
@@ -189,13 +192,13 @@ async def watch_jobs(chosen: Settings, parts: Parts, stop: asyncio.Event, stop_k
 
 
 def verdict(tasks: dict[str, asyncio.Task[Any]]) -> int:
-    """Exit code, and a line about what has ended although it should not."""
+    """Log each component that stopped unexpectedly and return the process exit code."""
     ended = {name: task for name, task in tasks.items() if task.done()}
     for name, task in ended.items():
         error = None if task.cancelled() else task.exception()
         if name != "signal":
-            place = None if isinstance(error, OperatorError) else error
-            log.error("%s has ended: %s", name, error or "without an error", exc_info=place)
+            unexpected_error = None if isinstance(error, OperatorError) else error
+            log.error("operator task %s stopped unexpectedly: %s", name, error or "no error", exc_info=unexpected_error)
     return 0 if "signal" in ended else 1
 
 
@@ -206,7 +209,7 @@ def take_signals(stop: asyncio.Event) -> None:
 
 
 async def unless(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
-    """The work's result; Stopped when a signal comes first."""
+    """Await a coroutine and return its result, or raise Stopped if a shutdown signal arrives first."""
     task, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
     try:
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -219,7 +222,7 @@ async def unless(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
 
 
 async def insist(what: str, call: Callable[[], Awaitable[T]]) -> T:
-    """Repeats a call until the server answers it."""
+    """Retry an API server call until it succeeds, logging each new error once."""
     said = ""
     while True:
         try:
@@ -230,7 +233,7 @@ async def insist(what: str, call: Callable[[], Awaitable[T]]) -> T:
             sentence = f"{what}: {error}"
         if sentence != said:
             said = sentence
-            log.warning("waiting: %s", sentence)
+            log.warning("startup is waiting for %s", sentence)
         await asyncio.sleep(RETRY_SECONDS)
 
 

@@ -1,4 +1,4 @@
-"""Joins the parts of one operator process. Called by `__main__` once the Lease is held; nothing runs yet afterwards."""
+"""This module creates the operator's components and connects them to each other without starting them."""
 
 import functools
 import hashlib
@@ -42,13 +42,13 @@ class Parts:
     pods: Watch[PodRecord]
     nodes: Watch[NodeRecord]
     checks: dict[str, Check]
-    """What liveness asks."""
+    """The liveness probe runs these checks, keyed by name."""
 
 
 def assemble(
     chosen: Settings, kube: Kube, held: Callable[[], bool], metrics: Metrics, cluster: str, authority: Pair
 ) -> Parts:
-    """The parts call one another in circles: what is named below its use here exists before the first call."""
+    """Create and connect all components. Callbacks refer to components created later, because dependencies are circular."""
 
     def pod_changed(before: PodRecord | None, after: PodRecord | None) -> None:
         if before is not None and (after is None or after.owner != before.owner):
@@ -164,7 +164,7 @@ def assemble(
 
     def loops() -> str:
         stuck = reconciler.stuck(SILENT_SECONDS)
-        return f"stuck: {', '.join(stuck[:4])}" if stuck else ""
+        return f"reconcile is stuck for jobs {', '.join(stuck[:4])}" if stuck else ""
 
     return Parts(
         hub=hub,

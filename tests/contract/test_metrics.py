@@ -87,7 +87,7 @@ def test_job_metrics_reflect_the_job_status() -> None:
         f'deepseekjob_job_warning{{condition="StepsSkipped",{labels}}} 1.0',
         f'deepseekjob_job_restarts_total{{class="software",{labels}}} 2.0',
         f'deepseekjob_job_restarts_total{{class="disruption",{labels}}} 1.0',
-        f"deepseekjob_job_mistaken_restarts_total{{{labels}}} 1.0",
+        f"deepseekjob_job_false_positive_restarts_total{{{labels}}} 1.0",
     } <= samples
     assert sum(line.startswith("deepseekjob_job_warning{") for line in samples) == 1, "only active warnings"
     assert not any('stage="pods"' in line for line in samples if line.startswith("deepseekjob_job")), (

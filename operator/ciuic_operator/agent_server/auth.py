@@ -39,7 +39,7 @@ V = TypeVar("V")
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """What a connecting agent says of itself."""
+    """A connecting agent presents this identity, which has not been verified yet."""
 
     namespace: str
     job: str
@@ -51,7 +51,7 @@ class Claim:
 
 @dataclass(frozen=True, kw_only=True)
 class Peer:
-    """A proven rank pod."""
+    """This is the verified identity of a connected agent's pod."""
 
     pod_uid: str
     pod_name: str
@@ -69,9 +69,9 @@ class Refused(OperatorError):
     def __init__(self, status: int, code: str, sentence: str, peer: str) -> None:
         super().__init__(sentence)
         self.status = status
-        """HTTP status of the answer."""
+        """The rejection is sent with this HTTP status code."""
         self.code = code
-        """A word for logs and metrics."""
+        """This short code identifies the rejection reason in logs and metrics."""
         self.peer = peer
 
 

@@ -1,7 +1,7 @@
-"""The hub's certificate authority and its server certificate. Used by `__main__` at start.
+"""This module manages the agent server's certificate authority (CA) and TLS certificate.
 
-The authority is made once by the operator that holds the Lease and kept in a Secret without an owner: pods carry it, so
-it has to survive upgrades. The server certificate is made anew at each start and exists in memory only.
+The leader creates the CA once and stores it in a Secret without an owner, because running pods must still trust it after
+an upgrade. The server certificate is generated at each startup and is never persisted.
 """
 
 import base64
@@ -24,7 +24,7 @@ from ciuic_operator.kube.client import JsonObject, Kube
 
 LIFETIME = timedelta(days=3653)
 CLOCK_SLACK = timedelta(days=1)
-"""A node whose clock is behind must not find the certificate not valid yet."""
+"""Certificates are backdated by this much, so that nodes whose clocks are behind accept them."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Pair:
 
 
 async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetime) -> Pair:
-    """The authority in the Secret; made and stored when there is none."""
+    """Load the CA from its Secret, creating it if necessary. Raises OperatorError if the Secret has no usable CA."""
     found = await kube.get_secret(namespace, secret)
     if found is None:
         try:
@@ -44,7 +44,7 @@ async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetim
     data: dict[str, Any] = (found or {}).get("data") or {}
     remedy = "delete it and restart the operator to generate a new CA, or set CIUIC_HUB_CA_SECRET to another Secret"
     if "tls.crt" not in data or "tls.key" not in data:
-        raise OperatorError(f"Secret {namespace}/{secret} holds no tls.crt and tls.key; {remedy}")
+        raise OperatorError(f"Secret {namespace}/{secret} must contain tls.crt and tls.key; {remedy}")
     authority = Pair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
     try:
         _load_authority(authority, now)
@@ -110,7 +110,7 @@ def make_authority(now: datetime) -> Pair:
 
 
 def make_server(authority: Pair, host: str, now: datetime) -> Pair:
-    """For the name or address that pods are told; it ends with its authority."""
+    """Issue a server certificate for a host name or IP address. It expires together with the CA."""
     issuer, issuer_key = _load_authority(authority, now)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob hub")])
@@ -130,7 +130,7 @@ def make_server(authority: Pair, host: str, now: datetime) -> Pair:
 def server_context(pair: Pair) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Python's TLS takes certificates from files only; the folder is gone before anybody can connect.
+    # The ssl module loads certificates only from files. The directory is removed before the server starts.
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "server.pem"
         file.touch(mode=0o600)

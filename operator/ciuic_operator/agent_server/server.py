@@ -1,7 +1,7 @@
-"""The agents' WebSocket server: takes reports, gives directives. Built by `assembly`; read by `observe`, fed by `execute`.
+"""This WebSocket server receives reports from agents and sends directives to them.
 
-It keeps each pod's newest report and newest directive, and nothing else. A lost, repeated or late message changes
-nothing, since both are complete each time; losing the whole hub loses nothing that agents do not say again.
+It stores only the latest report and directive of each pod. Both contain the complete state, so lost, repeated or late
+messages are harmless, and agents restore the server's state after an operator restart.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from .auth import Claim, Peer, Refused
 log = logging.getLogger(__name__)
 
 HEARTBEAT_SECONDS = 20.0
-"""Pings on idle connections, so that one whose peer vanished is closed."""
+"""Idle connections are pinged at this interval to detect and close dead ones."""
 CLOSE_SECONDS = 2.0
 REFUSALS_KEPT = 4096
 REPORTS_PER_SECOND = 100.0
-"""The hub reads no faster than this from one connection. An agent normally sends one report per second."""
+"""The server reads no faster than this from one connection. An agent normally sends one report per second."""
 REPORT_UNIT_BYTES = 16 * 1024
 """For the rate limit, a large report counts as several reports of this size."""
 NAMESPACE_BUDGET_BYTES = 256 * 1024**2
@@ -40,11 +40,11 @@ NAMESPACE_BUDGET_BYTES = 256 * 1024**2
 CLOSE_GARBAGE = 4000
 CLOSE_REPLACED_CONNECTION = 4001
 CLOSE_REFUSED = 4003
-"""Close codes of our own; the reason beside them is a sentence."""
+"""These application-defined WebSocket close codes are sent with a readable reason."""
 
 
 def relevant(report: Report) -> tuple[object, ...]:
-    """What of a report may change a decision. Steps and phases are read at the cadence of progress."""
+    """Return the report fields whose changes trigger an immediate reconcile. Steps and phases are only polled."""
     failure = report.failure
     return (
         report.boot,
@@ -78,7 +78,7 @@ def relevant(report: Report) -> tuple[object, ...]:
 
 @dataclass
 class _Heard:
-    """What one pod's agent last said."""
+    """This holds the latest report from one pod's agent and when it arrived."""
 
     peer: Peer
     report: Report
@@ -93,7 +93,7 @@ class _Connection:
     peer: Peer
     socket: web.WebSocketResponse
     wanted: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when the current directive is to be sent."""
+    """Setting this event sends the current directive to the agent."""
 
 
 def _estimate_memory_bytes(data: bytes) -> int:
@@ -102,11 +102,11 @@ def _estimate_memory_bytes(data: bytes) -> int:
 
 
 def _unreadable(error: object, peer: Peer) -> Refused:
-    """The frame itself was refused by the WebSocket layer, which has closed the connection."""
+    """Describe why the WebSocket library rejected a frame and closed the connection."""
     code = error.code if isinstance(error, aiohttp.WebSocketError) else None
     if code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
-        return Refused(400, "oversize", f"a message of more than {messages.MAX_REPORT_BYTES} bytes", str(peer))
-    return Refused(400, "garbage", f"no WebSocket message: {error}", str(peer))
+        return Refused(400, "oversize", f"the report exceeds {messages.MAX_REPORT_BYTES} bytes", str(peer))
+    return Refused(400, "garbage", f"invalid WebSocket frame: {error}", str(peer))
 
 
 class Hub:
@@ -121,13 +121,13 @@ class Hub:
     ) -> None:
         self._admit = admit
         self._check = check
-        """Raises Refused when the pod is not a current one any more."""
+        """This callback raises Refused if an agent's pod has been deleted or replaced."""
         self._may_direct = may_direct
-        """Whether the Lease is held: without it no directive leaves."""
+        """This callback returns whether the operator is the leader. Only the leader sends directives."""
         self._changed = changed
-        """Called with a job's UID when a report says something that matters."""
+        """This callback receives a job's UID when a report or connection change requires a reconcile."""
         self._refused = refused
-        """Called with the code of each refusal; counts them."""
+        """This callback receives the reason code of each rejected connection or report, for metrics."""
         self._heard: dict[str, dict[str, _Heard]] = {}
         self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, tuple[Directive, bytes]]] = {}
@@ -137,10 +137,10 @@ class Hub:
         self._runner: web.AppRunner | None = None
         self.started_at: float | None = None
 
-    # ---- for observe and execute
+    # ---- reports and directives
 
     def agents(self, job_uid: str) -> dict[str, Agent]:
-        """By pod UID: the newest report of each of the job's pods that has been heard."""
+        """Return the latest report and connection state of each of the job's agents, keyed by pod UID."""
         now = time.monotonic()
         return {
             uid: Agent(
@@ -154,14 +154,16 @@ class Hub:
         }
 
     def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
-        """The job's directives by pod UID, all of them. New ones are pushed at once."""
+        """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately."""
         before = self._directives.get(job_uid, {})
         after: dict[str, tuple[Directive, bytes]] = {}
         for uid, directive in directives.items():
             known = before.get(uid)
-            same = known is not None and known[0] == directive
-            after[uid] = known if same and known is not None else (directive, messages.encode(directive))
-            if not same and uid in self._connections:
+            if known is not None and known[0] == directive:
+                after[uid] = known
+                continue
+            after[uid] = directive, messages.encode(directive)
+            if uid in self._connections:
                 self._connections[uid].wanted.set()
         self._directives[job_uid] = after
 
@@ -169,12 +171,12 @@ class Hub:
         self._directives.pop(job_uid, None)
         for uid in list(self._heard.get(job_uid, {})):
             self._drop_report(job_uid, uid)
-            self._hang_up(uid, "the job does not exist any more")
+            self._hang_up(uid, "the job no longer exists")
 
     def forget_pod(self, job_uid: str, pod_uid: str) -> None:
         self._drop_report(job_uid, pod_uid)
         self._directives.get(job_uid, {}).pop(pod_uid, None)
-        self._hang_up(pod_uid, "the pod does not exist any more")
+        self._hang_up(pod_uid, "the pod no longer exists")
 
     def _drop_report(self, job_uid: str, pod_uid: str) -> None:
         """Delete a pod's report and return its memory to the namespace's budget."""
@@ -202,7 +204,7 @@ class Hub:
     # ---- the server
 
     async def start(self, port: int, context: ssl.SSLContext, host: str | None = None) -> int:
-        """Listens; returns the port, which the system chooses when it is 0."""
+        """Start accepting agent connections and return the port. Port 0 selects a free port."""
         app = web.Application()
         app.router.add_get(messages.PATH, self._serve)
         self._runner = web.AppRunner(app, handle_signals=False, access_log=None, shutdown_timeout=CLOSE_SECONDS)
@@ -215,7 +217,7 @@ class Hub:
 
     async def stop(self) -> None:
         for connection in list(self._connections.values()):
-            self._close(connection, aiohttp.WSCloseCode.GOING_AWAY, "the operator stops; connect again")
+            self._close(connection, aiohttp.WSCloseCode.GOING_AWAY, "the operator is shutting down; reconnect later")
         if self._closing:
             await asyncio.wait(self._closing, timeout=CLOSE_SECONDS + 1)
         if self._runner is not None:
@@ -240,7 +242,7 @@ class Hub:
             heartbeat=HEARTBEAT_SECONDS, timeout=CLOSE_SECONDS, max_msg_size=messages.MAX_REPORT_BYTES, compress=False
         )
         if not socket.can_prepare(request).ok:
-            return web.Response(status=400, text="a WebSocket is spoken here")
+            return web.Response(status=400, text="this endpoint requires a WebSocket connection")
         await socket.prepare(request)
         connection = _Connection(peer, socket)
         self._take_place(connection)
@@ -255,12 +257,12 @@ class Hub:
         return socket
 
     def _take_place(self, connection: _Connection) -> None:
-        """One connection per pod: the newest is the living one, an older one is mostly a dead socket."""
+        """Register a pod's new connection and close its previous one, which is usually already dead."""
         uid = connection.peer.pod_uid
         previous = self._connections.get(uid)
         self._connections[uid] = connection
         if previous is not None:
-            self._close(previous, CLOSE_REPLACED_CONNECTION, "a newer connection of the same pod took over")
+            self._close(previous, CLOSE_REPLACED_CONNECTION, "replaced by a newer connection from the same pod")
         self._changed(connection.peer.job_uid)
 
     async def _receive(self, connection: _Connection) -> None:
@@ -278,7 +280,9 @@ class Hub:
                 self._check(peer)
                 self._take(connection, messages.decode_report(data), _estimate_memory_bytes(data))
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-                await self._reject(connection, CLOSE_GARBAGE, Refused(400, "garbage", f"no report: {error}", str(peer)))
+                await self._reject(
+                    connection, CLOSE_GARBAGE, Refused(400, "garbage", f"invalid report: {error}", str(peer))
+                )
                 return
             except Refused as refusal:
                 await self._reject(connection, CLOSE_REFUSED, refusal)
@@ -289,9 +293,9 @@ class Hub:
 
     def _take(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
         peer = connection.peer
-        # What the pod was made as stands in its name. A spare that got a slot has another number by now.
+        # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
-            sentence = f"a report of incarnation {report.incarnation} from pod {peer}"
+            sentence = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
             raise Refused(403, "wrong-incarnation", sentence, str(peer))
         known = self._heard.get(peer.job_uid, {}).get(peer.pod_uid)
         repeated = known is not None and known.report.boot == report.boot and report.sequence <= known.report.sequence
@@ -306,7 +310,7 @@ class Hub:
         connection.wanted.set()
 
     async def _send(self, connection: _Connection) -> None:
-        """Answers and pushes in one: whenever it is wanted, the directive that is current then."""
+        """Send the latest directive to an agent after each of its reports and whenever the directive changes."""
         peer = connection.peer
         while True:
             await connection.wanted.wait()
@@ -330,7 +334,7 @@ class Hub:
             self._close(connection, CLOSE_REFUSED, why)
 
     def _close(self, connection: _Connection, code: int, why: str) -> None:
-        """In the background: a dead peer does not answer the closing handshake."""
+        """Close a connection in the background, because a dead client never completes the closing handshake."""
         task = asyncio.create_task(self._close_socket(connection.socket, code, why))
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
@@ -340,7 +344,7 @@ class Hub:
         await socket.close(code=code, message=why.encode()[:120])
 
     def _refuse(self, refusal: Refused) -> None:
-        """Counted each time, logged once per peer and reason."""
+        """Count a rejected connection or report, and log it once per client and reason."""
         self._refused(refusal.code)
         key = (refusal.peer, refusal.code)
         if key in self._said:
@@ -349,4 +353,4 @@ class Hub:
         while len(self._said) >= REFUSALS_KEPT:
             self._said.popitem(last=False)
         self._said[key] = None
-        log.warning("refused %s (%s): %.500s", refusal.peer, refusal.code, refusal)
+        log.warning("rejected agent %s (%s): %.500s", refusal.peer, refusal.code, refusal)

@@ -1,10 +1,10 @@
-"""What stood in the way of creating pods. Noted by `execute`, taken into the next World by `observe`."""
+"""Pod creation errors are remembered here so that the next reconcile pass can report them."""
 
 from collections import defaultdict
 from collections.abc import Callable
 
 REFUSED_SECONDS = 60.0
-"""How long a refusal is believed. What ranks wait for is tried much more often; a spare only then."""
+"""A pod rejection is remembered for this many seconds. Spare pods are retried only after that; rank pods much sooner."""
 
 
 class Obstacles:
@@ -14,7 +14,7 @@ class Obstacles:
         self._refused: dict[str, tuple[str, float]] = {}
 
     def name_taken(self, job_uid: str, pod_name: str) -> None:
-        """The name belongs to somebody else's pod."""
+        """Record that a pod with another owner already uses the name of a pod that this job needs."""
         self._taken[job_uid].add(pod_name)
 
     def name_free(self, job_uid: str, pod_name: str) -> None:
@@ -24,7 +24,7 @@ class Obstacles:
         return frozenset(self._taken.get(job_uid, ()))
 
     def refuse(self, job_uid: str, words: str) -> None:
-        """The server does not take the pod; empty words: it has taken one."""
+        """Record why the API server rejected a job's pod. An empty message clears the error."""
         self._refused[job_uid] = words, self._clock()
 
     def refused(self, job_uid: str) -> str:

@@ -1,7 +1,7 @@
-"""Carries out a plan: writes the status, then publishes directives and acts. Called by `reconcile`.
+"""The executor applies a plan: it writes the job status, publishes directives to agents and then runs the actions.
 
-Persist, then act. What the plan numbers (an attempt, a pod) is in the status before anybody hears of it, so that no
-number is used twice however often the operator dies. When the write meets a newer object, nothing else is done.
+New attempt and pod numbers are persisted before they are used, so an operator crash never causes a number to be reused.
+If the status write conflicts with a newer version of the job, the rest of the plan is discarded.
 """
 
 import asyncio
@@ -50,14 +50,14 @@ from .job_cache import Jobs
 log = logging.getLogger(__name__)
 
 TRANSITION_SECONDS = 1.0
-"""Between two writes that nothing waits for, even when they say something new: a flapping reason is no reason to flood."""
+"""Non-urgent status writes for a job are at least this far apart, so that a flapping reason cannot flood the API server."""
 PROGRESS_SECONDS = 5.0
 JOBS_PER_SECOND = 20.0
-"""Progress writes a second at most, however many jobs there are."""
+"""Status writes that only report training progress are limited to this rate across all jobs."""
 CREATED_AT_ONCE = 32
-"""Pods, of all jobs: half of the calls that may be under way are left for everything else."""
+"""Concurrent pod creations across all jobs are limited to half of the API request limit, leaving capacity for other calls."""
 CREATING_SECONDS = 30.0
-"""Of one pass. What is left comes with the next one, behind what others wait for: a webhook may take that long for each pod."""
+"""One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
 
 PROGRESS_FIELDS = (
     "message",
@@ -78,13 +78,13 @@ PROGRESS_FIELDS = (
     "ettr",
     "ettr_last_hour",
 )
-"""A status that differs in these alone waits for its turn; any other difference is written at once."""
+"""Changes to only these status fields are progress updates, which are written less often than other changes."""
 PERSISTED_FIELDS = ("attempt", "ranks_started", "next_incarnation")
-"""A difference in these is never acted on before it is written, whatever the plan says of its urgency."""
+"""Changes to these status fields are always written before any action runs, even if the plan is not urgent."""
 
 
 class Calls(Protocol):
-    """What of Kube is needed here."""
+    """The executor needs this subset of the Kubernetes client."""
 
     async def get_job(self, namespace: str, name: str) -> JsonObject: ...
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject: ...
@@ -124,26 +124,29 @@ class Execute:
         self._jobs = jobs
         self._pods = pods
         self._render = render
-        """Job, slot and incarnation to the pod's body."""
+        """This callback builds a pod manifest from a job, a slot and an incarnation."""
         self._publish = publish
         self._obstacles = obstacles
         self._events = events
         self._metrics = metrics
         self._persisted = persisted
-        """Told of each job as it is in the API server; the same may come again."""
+        """This callback receives each job with its persisted status, possibly more than once."""
         self._clock = clock
         self._creating = FairSemaphore(CREATED_AT_ONCE)
         self._running: set[str] = set()
-        """UIDs of jobs that make progress, as far as is known."""
+        """The jobs with these UIDs are neither finished nor suspended."""
         self._written_at: dict[str, float] = {}
         self._started_at = clock()
 
     async def __call__(self, world: World, version: str, plan: Plan) -> float:
-        """Seconds after which to look again at the latest. Raises Conflict when the job is not what the plan rests on."""
+        """Apply a plan and return the seconds until the next reconcile. Raises Conflict if the job changed since planning."""
         job = world.job
-        # Also what was written although the answer got lost.
+        # This also covers an earlier write that succeeded although its response was lost.
         self._persisted(job)
-        (self._running.discard if plan.status.state in (*TERMINAL, State.SUSPENDED) else self._running.add)(job.uid)
+        if plan.status.state in (*TERMINAL, State.SUSPENDED):
+            self._running.discard(job.uid)
+        else:
+            self._running.add(job.uid)
         due_in = self._due_in(job, plan)
         changed = plan.status != job.status
         write = changed and due_in <= 0
@@ -151,7 +154,7 @@ class Execute:
             await self._write(job, version, plan.status)
         elif any(isinstance(action, CreatePod) for action in plan.actions):
             await self._confirm(job)
-        # Before the actions: thousands of pods take a while, and nobody needs to wait for them to end old ranks.
+        # Publish first, so that stopping old ranks does not wait for thousands of pods to be created.
         self._publish(job.uid, plan.directives)
         errors = await self._act(job, plan.actions)
         if errors:
@@ -171,13 +174,13 @@ class Execute:
         return max(PROGRESS_SECONDS, len(self._running) / JOBS_PER_SECOND)
 
     def _due_in(self, job: Job, plan: Plan) -> float:
-        """Seconds until the plan's status is to be written, if it differs."""
+        """Return the seconds until a changed job status should be written. Zero or less means now."""
         if plan.urgent or any(getattr(plan.status, f) != getattr(job.status, f) for f in PERSISTED_FIELDS):
             return 0.0
         if any(isinstance(action, DeletePod) for action in plan.actions):
-            return 0.0  # with the pod goes what its agent told last
+            return 0.0  # Deleting a pod also discards its agent's last report.
         pause = TRANSITION_SECONDS if is_transition(job.status, plan.status) else self._progress_seconds()
-        # After a start all jobs would be due at once, most of them only because their agents have not come back yet.
+        # Count from startup, or all jobs would be written at the same time, before their agents have reconnected.
         return self._written_at.get(job.uid, self._started_at) + pause - self._clock()
 
     async def _write(self, job: Job, version: str, status: JobStatus) -> None:
@@ -186,7 +189,7 @@ class Execute:
         except NotFound as error:
             raise Conflict(str(error)) from error
         finally:
-            # After a failure too: the next try is the loop's, at its own pace.
+            # Failed writes count too. The reconcile loop retries them with its own backoff.
             self._written_at[job.uid] = self._clock()
         self._jobs.accept(body)
         self._metrics.status_written(job.status, status)
@@ -195,7 +198,7 @@ class Execute:
             raise Conflict(f"job {job.namespace}/{job.name} is being deleted")
 
     async def _confirm(self, job: Job) -> None:
-        """Before pods are created without a write that would have noticed: is it still the same job object?"""
+        """Raise Conflict if the job was deleted or recreated. This guards pod creation when no status write precedes it."""
         try:
             body = await self._kube.get_job(job.namespace, job.name)
         except NotFound as error:
@@ -256,9 +259,9 @@ class Execute:
             body = self._render(job, action.slot, action.incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             why = error if isinstance(error, ValueError) else repr(error)
-            words = f"spec.podTemplate can not be used ({why}); correct it while the job is suspended"
+            words = f"spec.podTemplate is invalid ({why}); correct it while the job is suspended"
             self._record_refusal(job, batch, words)
-            raise Invalid(f"pods can not be made: {words}", words) from error
+            raise Invalid(f"cannot build the pod manifest: {words}", words) from error
         try:
             record = await self._kube.create_pod(job.namespace, body, patient=action.slot != SPARE)
         except AlreadyExists:
@@ -267,25 +270,24 @@ class Execute:
                 self._obstacles.name_taken(job.uid, name)
                 return
         except (Forbidden, Invalid, Unavailable) as error:
-            # Quota, an admission policy, a webhook that fails: the server's words tell the user what to change. Without
-            # the pod's number they are the same each time.
+            # The server's message names the quota, policy or webhook at fault. Removing the pod name keeps it stable.
             words = error.words.replace(f'"{name}" ', "")
             if isinstance(error, Late):
-                words = "the API server takes too long to admit them; look for a slow admission webhook"
+                words = "pod creation timed out; check for a slow admission webhook"
             if action.slot == SPARE:
                 self._record_refusal(job, batch, words or str(error))
-                return  # nobody waits for it: the job is looked after as ever, without a pause
+                return  # Training does not depend on a spare, so do not make the reconcile loop back off.
             if words:
                 self._record_refusal(job, batch, words)
-                raise type(error)(f"pods are refused: {words}", words) from error
+                raise type(error)(f"the API server rejected a pod: {words}", words) from error
             raise
         if not batch.refused:
             self._obstacles.refuse(job.uid, "")
-        # The next decision must see it, or the slot would get another pod.
+        # Cache the pod now, or the next pass would create a duplicate.
         self._pods.learn(record)
 
     async def _give_slot(self, job: Job, action: GiveSlot) -> None:
-        """Its labels say so before any directive does."""
+        """Promote a spare pod by updating its slot and incarnation labels, before its agent receives the slot."""
         labels = {LABEL_SLOT: slot_label(action.slot), LABEL_INCARNATION: str(action.incarnation)}
         try:
             self._pods.learn(await self._kube.label_pod(job.namespace, action.name, action.uid, labels))
@@ -303,7 +305,7 @@ class Execute:
         try:
             await self._kube.delete_job(job.namespace, job.name, job.uid)
         except (NotFound, Conflict) as error:
-            log.debug("%s/%s is gone already: %s", job.namespace, job.name, error)
+            log.debug("job %s/%s was already deleted: %s", job.namespace, job.name, error)
 
 
 def is_transition(before: JobStatus, after: JobStatus) -> bool:

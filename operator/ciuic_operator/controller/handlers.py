@@ -1,6 +1,6 @@
-"""kopf's side: it watches DeepSeekJobs and tells the reconciler, nothing else. Used by `__main__`.
+"""The kopf handlers watch DeepSeekJobs and forward each event to the reconciler.
 
-Only `on.event`: it writes nothing to the object. Daemons, timers and change handlers would add finalizers or
+Only `on.event` is used, because it does not modify the object. Daemons, timers and change handlers would add finalizers or
 annotations, and a job with a finalizer could not be deleted while the operator is down.
 """
 
@@ -42,7 +42,7 @@ async def job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None:
 
 
 def registry(kubeconfig: str | None) -> kopf.OperatorRegistry:
-    """kopf asks for credentials anew whenever the server refuses the ones it has."""
+    """Register the job event handler and the login handler, which kopf calls again whenever its credentials are rejected."""
     handlers = kopf.OperatorRegistry()
     kopf.on.event(GROUP, VERSION, PLURAL, id="job_event", registry=handlers)(job_event)
     login = service_account if kubeconfig is None else kopf.login_with_kubeconfig
@@ -51,7 +51,7 @@ def registry(kubeconfig: str | None) -> kopf.OperatorRegistry:
 
 
 def service_account(**kwargs: Any) -> kopf.ConnectionInfo | None:
-    """At the address that our own client uses: kopf's default is a name, which needs a cluster DNS that works."""
+    """Log kopf in with the service account, using the API server's IP address so that cluster DNS is not required."""
     found = kopf.login_with_service_account(**kwargs)
     if found is None:
         return None

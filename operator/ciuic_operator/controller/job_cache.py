@@ -1,7 +1,6 @@
-"""The jobs as they are known now. Fed by kopf's stream, by our own writes and by the minute's list; read by `observe`.
+"""The job cache holds the latest version of each job from kopf's watch, the operator's writes and the periodic resync.
 
-A job is never taken from older to newer and back: whatever is older than what is known is dropped, so that a decision
-never rests on a status from before our own last write.
+Older versions are ignored, so a plan is never based on a status that precedes the operator's last write.
 """
 
 import logging
@@ -25,15 +24,15 @@ class Jobs:
         self._known: dict[str, Parsed] = {}
         self._by_name: dict[tuple[str, str], str] = {}
         self._streamed: dict[str, int] = {}
-        """Newest version of each job that kopf's stream has shown."""
+        """This maps each job UID to the latest resourceVersion that kopf's watch has delivered."""
         self._behind: dict[str, tuple[int, float]] = {}
-        """Jobs whose newer version a list has shown before the stream: that version, and since when."""
+        """For each job change that a list returned before the watch did, this holds its resourceVersion and discovery time."""
 
     def get(self, uid: str) -> Parsed | None:
         return self._known.get(uid)
 
     def named(self, namespace: str, name: str) -> str | None:
-        """UID of the newest job object of that name."""
+        """Return the UID of the newest job with this namespace and name, or None."""
         return self._by_name.get((namespace, name))
 
     def find_job(self, uid: str) -> Job | None:
@@ -50,7 +49,7 @@ class Jobs:
         return tuple(self._known.values())
 
     def streamed(self, body: Mapping[str, Any]) -> bool:
-        """A body from kopf's stream. False when it is older than what is known."""
+        """Cache a job from kopf's watch and record the watch's progress. Return False unless it is a newer version."""
         meta = body["metadata"]
         uid, version = str(meta["uid"]), int(meta["resourceVersion"])
         self._streamed[uid] = max(version, self._streamed.get(uid, 0))
@@ -59,7 +58,7 @@ class Jobs:
         return self.accept(body)
 
     def accept(self, body: Mapping[str, Any]) -> bool:
-        """A body from anywhere else. False when it is older than what is known."""
+        """Parse and cache a job object. Return False if the cache already has the same or a newer version."""
         meta = body["metadata"]
         known = self._known.get(str(meta["uid"]))
         if known is not None and int(known.version) >= int(meta["resourceVersion"]):
@@ -86,7 +85,7 @@ class Jobs:
             del self._by_name[known.job.namespace, known.job.name]
 
     def compare(self, version: int, keys: Iterable[JobKey]) -> tuple[list[str], list[JobKey]]:
-        """What a fresh list shows: UIDs that are gone, and jobs of which the stream has not shown the newest version."""
+        """Compare the cache with a job list. Return the UIDs of deleted jobs and the jobs with changes that the watch missed."""
         listed = {key.uid: key for key in keys}
         gone = [uid for uid, known in self._known.items() if uid not in listed and int(known.version) <= version]
         missed = []
@@ -102,5 +101,5 @@ class Jobs:
         return gone, missed
 
     def stream_age(self) -> float:
-        """Seconds for which the stream has owed us a change; 0 when it owes none."""
+        """Return the age in seconds of the oldest job change that the watch has not delivered, or 0 if it is up to date."""
         return max((self._clock() - since for _, since in self._behind.values()), default=0.0)

@@ -1,8 +1,7 @@
-"""What is known of one job, gathered into one frozen World. Called by `reconcile` before each decision.
+"""The observer collects the state of one job into an immutable World for the planner.
 
-Everything comes parsed from the caches and the hub; the only calls made here are the reads that must be live: whether a
-run's former owner still lives, whether a pod that took one of our names is still there, and what holds up a pod that does
-not start, which stands in events alone.
+Most data comes from the caches and the agent server. The API server is queried only to check whether a run's previous owner
+or a pod with a conflicting name still exists, and to read the events of a pod that fails to start.
 """
 
 import logging
@@ -28,24 +27,24 @@ from .parse_job import Parsed
 log = logging.getLogger(__name__)
 
 OWNER_SECONDS = 5.0
-"""How long an answer `the owner lives` is believed. A UID that is gone never comes back."""
+"""The result that a checkpoint run's owner still exists is cached for this long. A negative result never expires."""
 
 FLEET_SECONDS = 1.0
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
 HELD_UP_SECONDS = 8.0
-"""A pod on a node that has not started for this long is asked after, and again after as long."""
+"""The events of a scheduled pod that has not started are polled at this interval."""
 GETS_ON = frozenset({"Pulling", "Pulled", "Created", "Started"})
 WARNING_SECONDS = 150.0
-"""A warning is believed this long: the kubelet repeats it every two minutes at least while it holds."""
+"""A pod warning event expires after this long. The kubelet repeats it at least every two minutes while the problem lasts."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
     world: World
     version: str
-    """resourceVersion that the decision rests on."""
+    """The job had this resourceVersion when it was observed."""
     unreadable: str = ""
-    """A sentence when the job must be left alone, because what it says of existing pods or attempts is not known."""
+    """If this parse error is not empty, the job cannot be reconciled safely and must be left unchanged."""
     status_unreadable: bool = False
 
 
@@ -99,10 +98,10 @@ class Observe:
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._asked: dict[str, tuple[dict[str, str], float]] = {}
-        """By job: what was found out of a pod that does not start, and when."""
+        """This caches the pod startup warnings of each job, with the time when they were fetched."""
 
     async def __call__(self, uid: str) -> Observation | None:
-        """None when the job does not exist any more."""
+        """Collect the current state of the job with this UID, or return None if it no longer exists."""
         parsed = self._jobs.get(uid)
         if parsed is None:
             return None
@@ -145,14 +144,13 @@ class Observe:
         self._asked.pop(job_uid, None)
 
     def _nodes_of(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
-        """Where its pods are, and which they keep off for as long as these are about to go."""
-        names = {pod.node for pod in pods if pod.node is not None} | {
-            one.node for one in status.excluded_nodes if one.terminating
-        }
+        """Return the nodes that run the job's pods and the nodes that it excludes because they are terminating."""
+        names = {pod.node for pod in pods if pod.node is not None}
+        names |= {entry.node for entry in status.excluded_nodes if entry.terminating}
         return {name: record.node for name in names for record in self._nodes.by("name", name)}
 
     def _fleet(self, namespace: str) -> Fleet:
-        """Looks at every job: once a second is enough for all of them."""
+        """Count the active and failing jobs in a namespace. This scans all jobs, so the result is cached for a second."""
         if self._fleet_known is None or self._clock() - self._fleet_known[1] >= FLEET_SECONDS:
             fleets = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
             self._fleet_known = fleets, self._clock()
@@ -173,12 +171,12 @@ class Observe:
         }
 
     def _is_taken(self, node: str) -> bool:
-        """What has ended is kept for its log and holds nothing."""
+        """Return whether any DeepSeekJob has an unfinished pod on the node."""
         managed = filter(self._jobs.is_managed, self._pods.by("node", node))
         return any(record.pod.phase not in ("Succeeded", "Failed") for record in managed)
 
     async def _owner_alive(self, world: World) -> bool | None:
-        """Asked only when slot 0 says that another job of this cluster owns the run."""
+        """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not checked."""
         agent = world.heard.get(0)
         run = agent.report.run if agent is not None else None
         owner = run.owner if run is not None else None
@@ -199,7 +197,7 @@ class Observe:
         return alive
 
     async def _held_up(self, world: World) -> dict[str, str]:
-        """Of one pod: what holds up many is mostly the same."""
+        """Return the latest warning event of the first pod that fails to start, by pod UID. Others usually share its cause."""
         job = world.job
         pod = next((pod for _, pod in sorted(world.current.items()) if _does_not_start(pod, world.now)), None)
         if pod is None:
@@ -210,16 +208,17 @@ class Observe:
             return known[0]
         try:
             events = await self._pod_events(job.namespace, pod.uid)
-        except KubeError as error:  # it is about words alone: what was known is said on, and asked again later
-            log.debug(f"{job.namespace}/{job.name}: events of pod {pod.name} can not be listed: {error}")
+        except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
+            log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
             self._asked[job.uid] = (known[0] if known is not None else {}), self._clock()
             return self._asked[job.uid][0]
-        found = {pod.uid: why} if (why := _newest_warning(events, world.now)) else {}
+        warning = _newest_warning(events, world.now)
+        found = {pod.uid: warning} if warning else {}
         self._asked[job.uid] = found, self._clock()
         return found
 
     async def _foreign_pods(self, job: Job) -> tuple[str, ...]:
-        """Pods that carry this job's name but belong to another object, and others that have a name we wanted."""
+        """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
         others = [r.pod for r in self._pods.by("job", (job.namespace, job.name)) if r.owner != job.uid]
         foreign = {pod.name for pod in others if not self._holds_its_name_alone(pod)}
         for name in sorted(self._obstacles.taken(job.uid) - foreign):
@@ -235,7 +234,7 @@ class Observe:
         return tuple(sorted(foreign))
 
     def _holds_its_name_alone(self, pod: Pod) -> bool:
-        """It has ended, or its node is lost, so that nobody can end it. The next number gives another name."""
+        """Return whether a pod has finished or is stuck terminating on a lost node, so that a job need not wait for it."""
         if pod.phase in ("Succeeded", "Failed"):
             return True
         nodes = [record.node for record in self._nodes.by("name", pod.node)] if pod.node is not None else []
@@ -243,7 +242,7 @@ class Observe:
 
 
 def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
-    """Empty when the kubelet got on after it: who pulls the image now is not held up by what was missing before."""
+    """Return a pod's latest warning event, or an empty string if it has expired or pod startup has progressed since."""
     dated = [
         (event.last_timestamp, event.type == "Warning", event)
         for event in events
@@ -257,7 +256,7 @@ def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
 
 
 def _does_not_start(pod: Pod, now: datetime) -> bool:
-    """On a node, and nothing in its status says why it has not started there."""
+    """Return whether a scheduled pod is slow to start and its status gives no reason."""
     waits = pod.phase == "Pending" and pod.node is not None and pod.waiting_reason in STARTING_REASONS
     return waits and pod.created_at is not None and (now - pod.created_at).total_seconds() > HELD_UP_SECONDS
 
@@ -265,7 +264,7 @@ def _does_not_start(pod: Pod, now: datetime) -> bool:
 def _unreadable(parsed: Parsed, world: World) -> str:
     if parsed.status_unreadable:
         return parsed.status_unreadable
-    # Before anything exists the planner may say what is wrong; afterwards it would judge pods by a spec that is none.
+    # The planner can report the error for a new job, but it must not manage existing pods with a placeholder spec.
     if parsed.spec_unreadable and (world.pods or parsed.job.status.attempt > 0):
         return parsed.spec_unreadable
     return ""

@@ -1,7 +1,7 @@
-"""The body of a DeepSeekJob as a Job. Pure; used by `jobs`, the only place where bodies come in.
+"""These pure functions parse and validate a DeepSeekJob object from the API server.
 
-A body that cannot be read still gives a Job, so that the user is told on the job itself what to change. But what it
-would say of pods or attempts that already exist is not known then: `unreadable` says so and the job is left alone.
+An invalid object still produces a Job, so that the error can be reported on it. It is marked as unreadable, and the
+operator leaves its existing pods unchanged.
 """
 
 import re
@@ -28,18 +28,18 @@ NO_IMAGE = (
     " administrator to set the chart value trainerImage"
 )
 PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
-"""Stands for a spec that cannot be read; no pod is ever made of it, because the job has a problem."""
+"""This placeholder replaces a spec that cannot be parsed. No pod is created from it, because the job is marked invalid."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Parsed:
     job: Job
     version: str
-    """resourceVersion of the body."""
+    """The job was parsed from this resourceVersion."""
     spec_unreadable: str = ""
-    """A sentence, or empty. The job may then be told of it, but nothing of it may be acted on."""
+    """If this error message is not empty, the spec could not be parsed and the operator must not act on it."""
     status_unreadable: str = ""
-    """A sentence, or empty. The status must then not even be written: it would begin anew."""
+    """If this error message is not empty, the status could not be parsed. Overwriting it would reset the job's history."""
 
 
 def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
@@ -68,7 +68,7 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
         spec = spec.model_copy(update={"checkpoint": checkpoint})
         problems += [problem] if problem else []
         if (path := _in_s3(spec)) and (checkpoint is None or checkpoint.path is None):
-            told = f"{path} is in S3 and read with endpoint, region and keys of checkpoint, which has no path; set checkpoint.path"
+            told = f"reading {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
             problems.append((Reason.INVALID_SPEC, told))
     problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
     pod_error = " | ".join(pod_errors)
@@ -123,7 +123,7 @@ def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:
 
 
 def sentence(root: str, error: ValidationError) -> str:
-    """The first mistake as one sentence: field, value, what is wrong, what to do."""
+    """Format the first validation error as a message with the field, its value, the problem and the remedy."""
     first = error.errors(include_url=False)[0]
     field = ".".join([root, *(str(part) for part in first["loc"])])
     more = f" (and {error.error_count() - 1} more)" if error.error_count() > 1 else ""
@@ -145,18 +145,18 @@ def sentence(root: str, error: ValidationError) -> str:
 def _checkpoint(
     spec: JobSpec, annotations: Mapping[str, str], namespace: str, name: str
 ) -> tuple[Checkpoint | None, Problem | None]:
-    """With the annotation's path and the default run filled in."""
+    """Apply the checkpoint path annotation and the default run name. Return the checkpoint settings and any error."""
     key, given = names.ANNOTATION_CHECKPOINT_PATH, annotations.get(names.ANNOTATION_CHECKPOINT_PATH)
     checkpoint = spec.checkpoint
     problem: str | None = None
     if given is not None:
         if spec.command is not None and checkpoint is None:
             problem = (
-                f"annotation {key} is {given!r} but a command needs checkpoint.memory.sizeLimit as well; write three times"
-                " what the ranks of a pod keep, for example 24Gi"
+                f"annotation {key} is {given!r} but a custom script also needs checkpoint.memory.sizeLimit; set it to"
+                " 3 times the checkpoint size of one pod, for example 24Gi"
             )
         elif not re.fullmatch(S3_URI_PATTERN, given):
-            problem = f"annotation {key} is {given!r}; write for example s3://my-bucket/deepseek-ckpts"
+            problem = f"annotation {key} is {given!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts"
         elif checkpoint is not None and checkpoint.path not in (None, given):
             problem = (
                 f"annotation {key} is {given!r} but spec.checkpoint.path is {checkpoint.path!r};"
@@ -172,21 +172,21 @@ def _checkpoint(
 
 
 def _devices(spec: JobSpec) -> Problem | None:
-    """The built-in trainer uses one for each rank, and others would idle."""
+    """Return an error if the pod requests more devices than it has ranks, because the built-in trainer uses one per rank."""
     resource = spec.vendor.resource
     limits = find_trainer_container(spec.pod_template or {}).get("resources", {}).get("limits", {})
     count = str(limits.get(resource))
     if spec.training is None or not count.isdecimal() or int(count) <= spec.ranks_per_node:
         return None
     message = (
-        f"podTemplate asks for {count} {resource} and ranksPerNode is {spec.ranks_per_node}: a rank uses one; set"
-        f" ranksPerNode: {count}, and leave {resource} to the operator"
+        f"podTemplate requests {count} {resource} but ranksPerNode is {spec.ranks_per_node}, and each rank uses one"
+        f" device; set ranksPerNode: {count} and remove {resource} from podTemplate"
     )
     return Reason.INVALID_SPEC, message
 
 
 def _in_s3(spec: JobSpec) -> str | None:
-    """What the training reads from there."""
+    """Return the first S3 URL among the training data and the pretrained model, or None."""
     if spec.training is None:
         return None
     paths = [*spec.training.data.paths(), spec.training.model.pretrained or ""]
@@ -194,30 +194,29 @@ def _in_s3(spec: JobSpec) -> str | None:
 
 
 def _avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
-    """The good names are followed, whatever stands beside them."""
+    """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
     good = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MOST_AVOIDED]
     if len(good) == len(nodes):
         return nodes, None
     wrong = next((name for name in nodes if name not in good), "")
-    what = (
-        f"holds {wrong[:80]!r}, which is no name of a node"
-        if len(nodes) <= MOST_AVOIDED
-        else f"names {len(nodes)} nodes"
-    )
-    problem = f"annotation {names.ANNOTATION_AVOID} {what}; write at most {MOST_AVOIDED} names, as in node7,node9"
+    if len(nodes) <= MOST_AVOIDED:
+        detail = f"contains the invalid node name {wrong[:80]!r}"
+    else:
+        detail = f"lists {len(nodes)} nodes"
+    problem = f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MOST_AVOIDED} names, as in node7,node9"
     return good, (Reason.INVALID_SPEC, problem)
 
 
 def _watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem | None]:
-    """Whether restarts are on. A contradiction leaves them off: of the two the label is the plainer word."""
+    """Return whether automatic restarts are enabled, and any error. A "false" label overrides a spec.watchdog block."""
     label, block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
     if label is None:
         return block, None
     if label not in ("true", "false"):
-        problem = f'label {names.LABEL_WATCHDOG} is "{label}"; write "true" or "false"'
+        problem = f'label {names.LABEL_WATCHDOG} is "{label}"; use "true" or "false"'
         return block, (Reason.INVALID_SPEC, problem)
     if label == "false" and block:
-        problem = f'label {names.LABEL_WATCHDOG} is "false" beside a spec.watchdog block; remove one of the two'
+        problem = f'label {names.LABEL_WATCHDOG} is "false" but spec.watchdog is set; remove one of the two'
         return False, (Reason.INVALID_SPEC, problem)
     return label == "true", None

@@ -1,6 +1,6 @@
-"""The loop of one job: observe, plan, execute, wait for a wake or for its time. One task per job, all in `Reconciler`.
+"""The reconciler runs one task per job that observes, plans, executes and then waits for an event or a timer.
 
-Nothing is remembered from one pass to the next but what has been logged: each pass decides anew from what is.
+Reconciliation is level-triggered: each pass decides from the current state alone.
 """
 
 import asyncio
@@ -25,29 +25,29 @@ log = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 30.0)
 CONFLICTS_AT_ONCE = 3
-"""Repeated at once; after more of them in a row somebody keeps writing, and a pause lets them finish."""
+"""This many consecutive write conflicts are retried immediately. Further conflicts are retried with backoff."""
 UNREADABLE_SECONDS = 300.0
 PASS_TIMEOUT_SECONDS = 240.0
 """A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
 DECISION_SHARE = 3.0
-"""After a decision that took long (a job of thousands of pods) the loop rests this many times as long."""
+"""A reconcile loop sleeps for this multiple of its planning time, so that a very large job cannot monopolize the CPU."""
 
 
 @dataclass
 class _Loop:
     uid: str
     generation: int
-    """Of the spec that was seen last."""
+    """This is the last observed metadata.generation of the job."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     edited: asyncio.Event = field(default_factory=asyncio.Event)
-    """The spec was changed, which may be the remedy of what failed."""
+    """A spec change sets this event and ends the error backoff, because the change may have fixed the error."""
     task: asyncio.Task[None] | None = None
     pass_since: float | None = None
-    """When the pass that is under way began."""
+    """The current reconcile pass started at this time. It is None between passes."""
     said: str = ""
-    """The reason that was logged last: only changes are."""
+    """The last logged reason is remembered so that only changes are logged."""
     complained: str = ""
-    """The same for what went wrong; empty when nothing does."""
+    """The last logged error is remembered to suppress repeats. A successful pass clears it."""
     failures: int = 0
 
 
@@ -73,17 +73,17 @@ class Reconciler:
         self._metrics = metrics
         self._read_job = read_job
         self._forget = forget
-        """Called with the UID of a job that does not exist any more."""
+        """This callback receives the UID of each deleted job."""
         self._clock = clock
         self._loops: dict[str, _Loop] = {}
         self._retired: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._lease_lost = asyncio.Event()
 
-    # ---- what others tell it
+    # ---- notifications
 
     def job_seen(self, body: Mapping[str, Any], from_stream: bool) -> None:
-        """A job was listed, added or changed."""
+        """Cache a job that was listed, added or modified, and start or wake its reconcile loop."""
         news = self._jobs.streamed(body) if from_stream else self._jobs.accept(body)
         uid = str(body["metadata"]["uid"])
         generation = int(body["metadata"].get("generation", 0))
@@ -98,13 +98,13 @@ class Reconciler:
                 loop.edited.set()
 
     def job_gone(self, uid: str) -> None:
-        """Deleted: its pods go by their owner references."""
+        """Stop reconciling a deleted job. Kubernetes garbage collection deletes its pods."""
         loop = self._loops.pop(uid, None)
         if loop is None:
             return
         parsed = self._jobs.get(uid)
         if parsed is not None:
-            log.info("%s/%s: deleted", parsed.job.namespace, parsed.job.name)
+            log.info("%s/%s: the job was deleted", parsed.job.namespace, parsed.job.name)
         self._jobs.gone(uid)
         self._forget(uid)
         if loop.task is not None and loop.task is not asyncio.current_task():
@@ -118,7 +118,7 @@ class Reconciler:
             loop.woken.set()
 
     def stuck(self, seconds: float) -> list[str]:
-        """Jobs whose loop has ended or has been in one pass for longer than this."""
+        """Return the UIDs of jobs whose reconcile loop has exited or has spent more than `seconds` in one pass."""
         now = self._clock()
         return [
             loop.uid
@@ -128,12 +128,12 @@ class Reconciler:
         ]
 
     async def run_out(self) -> NoReturn:
-        """Raises LeaseLost once a pass was refused for it: nobody may go on then."""
+        """Wait until any reconcile pass finds that leadership was lost, then raise LeaseLost to stop the operator."""
         await self._lease_lost.wait()
-        raise LeaseLost("the Lease had run out when a job was to be written")
+        raise LeaseLost("the leader Lease expired before a job could be updated")
 
     async def stop(self, seconds: float) -> None:
-        """Lets passes that are under way end, then ends the loops."""
+        """Wait up to `seconds` for running reconcile passes to finish, then cancel all loops."""
         self._stopping = True
         busy = [loop.task for loop in self._loops.values() if loop.task is not None and loop.pass_since is not None]
         for loop in self._loops.values():
@@ -163,7 +163,7 @@ class Reconciler:
                 await _either(loop.woken, wait)
 
     async def _guarded_pass(self, loop: _Loop) -> tuple[float | None, bool]:
-        """Seconds to wait, and whether only a new spec shortens it: after an error other wakes would repeat it."""
+        """Run one reconcile pass. Return the seconds to wait, and whether this is a backoff that only a spec change can end."""
         try:
             async with asyncio.timeout(PASS_TIMEOUT_SECONDS):
                 try:
@@ -177,11 +177,11 @@ class Reconciler:
             return BACKOFF_SECONDS[1], True
         except KubeError as error:
             return self._failed(loop, error, f"{type(error).__name__}: {error}"), True
-        except Exception as error:  # a mistake of ours in one job must not stop the others
+        except Exception as error:  # A bug triggered by one job must not stop the others.
             sentence = f"{type(error).__name__}: {error}"
             if loop.complained != sentence:
                 loop.complained = sentence
-                log.exception("%s: a pass failed", self._name(loop.uid))
+                log.exception("%s: reconcile failed", self._name(loop.uid))
             return self._failed(loop, error, sentence), True
         loop.failures, loop.complained = 0, ""
         return wait, False
@@ -194,8 +194,8 @@ class Reconciler:
         if seen.unreadable:
             if loop.said != seen.unreadable:
                 loop.said = seen.unreadable
-                log.warning("%s: left alone: %s", self._name(loop.uid), seen.unreadable)
-            message = f"the operator leaves this job as it is: {seen.unreadable}"
+                log.warning("%s: skipping a job that cannot be parsed: %s", self._name(loop.uid), seen.unreadable)
+            message = f"The operator cannot manage this job: {seen.unreadable}."
             self._events.emit(job, Reason.INVALID_SPEC, message, warning=True)
             return UNREADABLE_SECONDS
         began = self._clock()
@@ -211,7 +211,7 @@ class Reconciler:
         return wait
 
     async def _refresh(self, loop: _Loop) -> float | None:
-        """After a conflict: what is the job now? Its stream will say so too, but nobody knows when."""
+        """Fetch the job again after a write conflict. Return the retry delay in seconds, or None if it was deleted."""
         parsed = self._jobs.get(loop.uid)
         if parsed is None:
             return None
@@ -236,7 +236,7 @@ class Reconciler:
         wait = self._backoff(loop)
         if loop.complained != sentence:
             loop.complained = sentence
-            log.warning("%s: a pass failed, trying again: %s", self._name(loop.uid), sentence)
+            log.warning("%s: reconcile failed, retrying: %s", self._name(loop.uid), sentence)
         return max(wait, error.retry_after) if isinstance(error, Unavailable) else wait
 
     @staticmethod

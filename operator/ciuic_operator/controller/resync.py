@@ -1,7 +1,7 @@
-"""A metadata list of all jobs every minute: what kopf's stream may have missed. Run by `__main__`.
+"""The resync lists the metadata of all jobs every minute to find changes that kopf's watch has missed.
 
-kopf makes no deletion of what vanished while its stream was down, and a stream that has died silently looks like one
-that has nothing to tell. The list retires what is gone, reads what the stream owes us, and so knows the stream's age.
+kopf does not report deletions that happen while it is disconnected, and a dead watch looks like an idle one. The resync
+removes deleted jobs, fetches missed changes and measures how far the watch is behind.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class Sweep:
         self._listed_at = clock()
 
     def age(self) -> float:
-        """Seconds since kopf's stream last was known to be complete."""
+        """Return the seconds since kopf's job watch was last known to be up to date."""
         return max(self._jobs.stream_age(), self._clock() - self._listed_at - EVERY_SECONDS)
 
     async def run(self) -> None:
@@ -53,7 +53,7 @@ class Sweep:
             except KubeError as error:
                 if str(error) != said:
                     said = str(error)
-                    log.warning("jobs can not be listed: %s", error)
+                    log.warning("cannot list jobs: %s", error)
 
     async def once(self) -> None:
         version, keys = await self._list_jobs()

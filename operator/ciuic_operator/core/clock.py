@@ -1,11 +1,11 @@
-"""The time by which plans are made: that of the machine, but no jump of it makes a deadline pass. Used by `assembly`."""
+"""The planner's clock follows the system time but never jumps, so a clock correction cannot trigger a timeout."""
 
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 CATCHING_UP = 0.1
-"""So much faster or slower does this clock go until it shows the machine's time again."""
+"""After a jump in system time, the planner's clock runs faster or slower by this fraction until the two agree."""
 
 
 def machine_time() -> datetime:
@@ -21,7 +21,7 @@ class SteadyClock:
         self._shown, self._shown_at = machine(), seconds()
 
     def __call__(self) -> datetime:
-        """Never earlier than it was before."""
+        """Return the current UTC time, which never goes backward."""
         at = self._seconds()
         passed, self._shown_at = at - self._shown_at, at
         behind = (self._machine() - self._shown).total_seconds() - passed

@@ -1,45 +1,45 @@
-"""What calls to the API server and the work around them can fail with. Nobody above `kube` sees the client's own errors."""
+"""The operator raises these errors for failed Kubernetes API calls and leader election, in place of client library errors."""
 
 
 class OperatorError(Exception):
-    """Base of everything raised on purpose."""
+    """This is the base class of all expected operator errors."""
 
 
 class KubeError(OperatorError):
-    """A call to the API server did not succeed; the message holds the call and the server's words."""
+    """An API server request failed. The message includes the request and the server's response."""
 
     def __init__(self, message: str, words: str = "") -> None:
         super().__init__(message)
         self.words = words
-        """What the server said, without the call: what a user can be told. Empty when it said nothing."""
+        """The API server's own error message is suitable for users. It is empty if the server did not respond."""
 
 
 class NotFound(KubeError):
-    pass
+    """The requested Kubernetes object does not exist (HTTP 404)."""
 
 
 class Conflict(KubeError):
-    """A resourceVersion or UID precondition did not hold: somebody else wrote in between."""
+    """A resourceVersion or UID precondition failed because another client changed the object."""
 
 
 class AlreadyExists(KubeError):
-    pass
+    """A Kubernetes object with the same name already exists (HTTP 409)."""
 
 
 class Invalid(KubeError):
-    """The server refuses the object itself."""
+    """The API server rejected the object as invalid (HTTP 400 or 422)."""
 
 
 class Forbidden(KubeError):
-    """Rights, quota or an admission policy refuse the call."""
+    """The request was denied by authentication, RBAC, a quota or an admission policy (HTTP 401 or 403)."""
 
 
 class Gone(KubeError):
-    """The resourceVersion is too old: list again."""
+    """The requested resourceVersion has expired (HTTP 410), so the client must list the objects again."""
 
 
 class Unavailable(KubeError):
-    """No answer, a 5xx or a 429: worth trying again."""
+    """The API server did not respond, or returned HTTP 5xx or 429. The request can be retried."""
 
     def __init__(self, message: str, words: str = "", retry_after: float = 0.0) -> None:
         super().__init__(message, words)
@@ -47,16 +47,16 @@ class Unavailable(KubeError):
 
 
 class Late(Unavailable):
-    """The server was reached, and has not answered in time."""
+    """The API server accepted the connection but did not respond before the timeout."""
 
 
 class Silent(Unavailable):
-    """A watch stream from which nothing came for too long. It may be dead, or there was nothing to tell."""
+    """A watch received no data before the timeout. Either the connection is dead or no object changed."""
 
 
 class LeaseLost(OperatorError):
-    """This process does not hold the Lease (any more): it must not write."""
+    """This process does not hold the leader election Lease and must not write to the API server."""
 
 
 class LeaseRefused(OperatorError):
-    """Another release's operator holds the Lease and lives."""
+    """A running operator from another Helm release holds the leader election Lease."""

@@ -1,9 +1,8 @@
-"""How the share of a job's time that ended up in its model is reckoned. Pure, and of times and steps alone; used by the planner.
+"""Goodput accounting measures how much of a job's time produced training progress that was not lost.
 
-The account has a clock that only steps of the lineage drive. While an attempt trains, the time from one completed step
-to the next is kept. Until an attempt has completed its first step nothing is: starting and recovering are lost. When a
-checkpoint is restored the clock goes back to where it stood when that step was completed, so that work done twice is
-counted once. ETTR is that clock's time by the wall's.
+The time between two completed steps of the same attempt is productive. Startup and recovery, up to the first completed
+step, are not. Restoring a checkpoint discards the productive time after its step, so repeated work counts only once.
+The effective training time ratio (ETTR) is productive time divided by elapsed time.
 """
 
 from datetime import UTC, datetime
@@ -12,15 +11,15 @@ from ciuic_api.status.goodput import Goodput, ProgressMark
 
 HOUR = 3_600_000
 CELL = 600_000
-"""Within the last hour two marks are kept of each stretch of so many milliseconds, the first and the last."""
+"""Progress samples from the last hour are grouped into buckets of this length. Each keeps its first and last sample."""
 CELLS_KEPT = 7
 OLDEST_KEPT = 2
-"""The start and the first step after it: from there on time went into steps."""
+"""The first two progress samples, the job's start and its first step, are always retained to preserve the startup time."""
 NEWEST_KEPT = 4
 
 
 def moment(time: datetime) -> str:
-    """RFC 3339 with milliseconds."""
+    """Format a time as an RFC 3339 UTC timestamp with milliseconds."""
     return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.") + f"{time.microsecond // 1000:03d}Z"
 
 
@@ -29,19 +28,19 @@ def parse_moment(text: str) -> datetime:
 
 
 def milliseconds_since(text: str, now: datetime) -> int:
-    """Of a `moment`; never less than 0, whatever the clocks of two operators say."""
+    """Return the milliseconds since an RFC 3339 timestamp, or 0 if clock skew puts it in the future."""
     return max(0, round((now - parse_moment(text)).total_seconds() * 1000))
 
 
 def opened(now: datetime, step: int) -> Goodput:
-    """Of a job whose ranks are let go for the first time, at `step`."""
+    """Begin goodput accounting for a job whose ranks start for the first time, at `step`."""
     return Goodput(
         since=moment(now), marks=(ProgressMark(step=step, elapsed_milliseconds=0, productive_milliseconds=0),)
     )
 
 
 def clock(account: Goodput, now: datetime) -> int:
-    """Milliseconds of the account at `now`: suspensions do not count."""
+    """Return the milliseconds since the job's ranks first started, excluding the time that the job was suspended."""
     end = parse_moment(account.suspended_since) if account.suspended_since is not None else now
     return max(
         milliseconds_since(account.since, end) - account.suspended_milliseconds, account.marks[-1].elapsed_milliseconds
@@ -64,7 +63,7 @@ def resumed(account: Goodput, now: datetime) -> Goodput:
 
 
 def stepped(account: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
-    """`step` of `attempt` is completed. The same account when it is not a new one."""
+    """Record that a training step was completed at the given time. Steps that are already recorded are ignored."""
     last = account.marks[-1]
     if step <= last.step:
         return account
@@ -75,7 +74,7 @@ def stepped(account: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
 
 
 def rolled_back(account: Goodput, step: int) -> Goodput:
-    """The ranks start again after `step`: what was kept beyond it is lost."""
+    """Discard the productive time after `step`, because training resumes from the checkpoint of that step."""
     kept = _kept_at_step(account.marks, step)
     marks = tuple(
         mark.model_copy(
@@ -87,23 +86,23 @@ def rolled_back(account: Goodput, step: int) -> Goodput:
 
 
 def lost_steps(account: Goodput, step: int) -> int:
-    """Steps that are done again when the ranks start after `step`."""
+    """Return how many completed steps must be repeated if training resumes from `step`."""
     return max(0, account.marks[-1].step - step)
 
 
 def ettr(account: Goodput, at: int) -> str | None:
-    """The share of all time until `at` of the account's clock, as `0.973`; None before there was any."""
+    """Return productive time divided by the elapsed milliseconds, such as `0.973`, or None if no time has elapsed."""
     return _share(account.marks[-1].productive_milliseconds, at)
 
 
 def ettr_last_hour(account: Goodput, at: int) -> str | None:
-    """The same of the last hour before `at`, or of as much as there was."""
+    """Return the productive fraction of the job's last hour, or of its whole runtime if that is shorter."""
     begin = max(0, at - HOUR)
     return _share(account.marks[-1].productive_milliseconds - _kept_at_moment(account.marks, begin), at - begin)
 
 
 def _share(kept: int, of: int) -> str | None:
-    """Rounded down: only what lost nothing is 1.000."""
+    """Format a ratio with three decimals, rounding down so that 1.000 means that no time was lost."""
     return f"{1000 * kept // of / 1000:.3f}" if of > 0 else None
 
 
@@ -127,11 +126,13 @@ def _kept_at_moment(marks: tuple[ProgressMark, ...], at: int) -> int:
 
 
 def _between(points: list[tuple[int, int]], x: int) -> int:
-    """The straight line between neighbouring points; level before the first and after the last."""
+    """Interpolate linearly between sorted points. Outside their range, return the value of the nearest point."""
     before = points[0]
     for point in points:
         if point[0] >= x:
-            run = point[0] - before[0]
-            return before[1] + (point[1] - before[1]) * max(0, x - before[0]) // run if run else point[1]
+            width = point[0] - before[0]
+            if not width:
+                return point[1]
+            return before[1] + (point[1] - before[1]) * max(0, x - before[0]) // width
         before = point
     return before[1]

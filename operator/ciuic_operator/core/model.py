@@ -1,7 +1,4 @@
-"""What is known at one instant (World) and what is decided (Plan). Frozen values, no behaviour beyond look-ups.
-
-Built by `observe`, read by `planner`, carried out by `execute`.
-"""
+"""These immutable types describe the planner's input, the observed state of a job (World), and its output (Plan)."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -21,114 +18,116 @@ from ciuic_api.wire.phases import Phase
 from .phase_timeouts import limit_seconds
 
 FRESH_SECONDS = 5.0
-"""A report that is older says nothing of what is not in it."""
+"""An agent's report is stale after this many seconds and no longer proves that its pod is healthy."""
 RECONNECT_SECONDS = 15.0
-"""After its start the operator gives agents this long to connect before their silence says anything."""
+"""After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
 
 
 def reached(status: JobStatus) -> int:
-    """The newest step of the lineage that was completed: less than the highest there ever was, after a rollback."""
+    """Return the last completed step in the job status. After a rollback, it is lower than the highest step ever reached."""
     return status.goodput.marks[-1].step if status.goodput is not None else status.highest_step
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
+    """A Job is a parsed DeepSeekJob, including the settings from its labels and annotations."""
+
     namespace: str
     name: str
     uid: str
     generation: int
     created_at: datetime
     spec: JobSpec
-    """With the annotation's checkpoint path and the default run filled in."""
+    """The job spec includes the checkpoint path from the annotation and the default run name."""
     status: JobStatus
-    """As last persisted; what could not be read of it is an InvalidSpec problem, never a fresh start."""
+    """This is the last persisted status. An unreadable status is reported as InvalidSpec, not treated as a new job."""
     watchdog: bool
-    """Whether the label or a spec.watchdog block turns restarts on."""
+    """True if the watchdog label or a spec.watchdog block enables automatic restarts."""
     take_over: str = ""
-    """UID named in the annotation ciuic.io/take-over-run."""
+    """The annotation ciuic.io/take-over-run gives this UID of the job whose checkpoints may be taken over."""
     avoid_nodes: tuple[str, ...] = ()
-    """Nodes named in the annotation ciuic.io/avoid-nodes."""
+    """The user excluded these nodes with the annotation ciuic.io/avoid-nodes."""
     restart_asked: str = ""
-    """Value of the annotation ciuic.io/restarted-at."""
+    """A change in this value of the annotation ciuic.io/restarted-at requests a restart."""
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
-    """What makes the spec impossible to run, found while parsing."""
+    """These validation errors, each a reason and a message, prevent the job from running."""
     pod_error: str = ""
     """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
 
     @property
     def keeps_off(self) -> tuple[str, ...]:
-        """Nodes that no new pod may use, whoever said so: a person first, then the failures there."""
-        failed = [one.node for one in self.status.excluded_nodes if one.required]
+        """Return the nodes that new pods must not use: those excluded by the user, then those excluded after failures."""
+        failed = [entry.node for entry in self.status.excluded_nodes if entry.required]
         return tuple(dict.fromkeys((*self.avoid_nodes, *failed)))
 
     @property
     def uses_last(self) -> tuple[str, ...]:
-        """Nodes that new pods use when there is no other."""
-        return tuple(one.node for one in self.status.excluded_nodes if not one.required)
+        """Return the nodes that new pods should use only if no other node is available."""
+        return tuple(entry.node for entry in self.status.excluded_nodes if not entry.required)
 
     @property
     def has_store(self) -> bool:
-        """Whether checkpoints go to S3."""
+        """Return whether the job uploads checkpoints to S3."""
         return self.spec.checkpoint is not None and self.spec.checkpoint.path is not None
 
     @property
     def watching(self) -> Watchdog:
-        """spec.watchdog, or its defaults."""
+        """Return spec.watchdog, or the default watchdog settings if it is not set."""
         return self.spec.watchdog or Watchdog()
 
     def ends_living_ranks(self, judgement: Detector) -> bool:
-        """Whether it is enough to restart ranks that have not ended by themselves."""
+        """Return whether the given fault detector is allowed to restart ranks that are still running."""
         return self.watchdog and self.watching.get_mode(judgement) is WatchdogMode.RESTART
 
 
 @dataclass(frozen=True, kw_only=True)
 class Pod:
-    """One rank pod of the job, living or ending."""
+    """This is the observed state of one of a job's pods, which may be active, terminating or finished."""
 
     name: str
     uid: str
     slot: int
-    """Or names.SPARE."""
+    """The slot is the pod's index in the job (its node rank), or names.SPARE for a spare pod."""
     incarnation: int
     phase: str = "Pending"
-    """Pending | Running | Succeeded | Failed | Unknown"""
+    """The pod phase is Pending, Running, Succeeded, Failed or Unknown."""
     node: str | None = None
     deleting: bool = False
     created_at: datetime | None = None
     running_since: datetime | None = None
-    """Its trainer container; None while that does not run."""
+    """The trainer container started at this time. It is None while the container is not running."""
     waiting_reason: str = ""
-    """Of the trainer container: ContainerCreating, ImagePullBackOff, CreateContainerConfigError, ..."""
+    """The trainer container is waiting for this reason, such as ContainerCreating or ImagePullBackOff."""
     waiting_message: str = ""
     unschedulable: str = ""
-    """The scheduler's message while PodScheduled is False."""
+    """The scheduler gives this explanation while the PodScheduled condition is False."""
     status_reason: str = ""
-    """Pod status reason, for example Evicted; or DisruptionTarget's reason."""
+    """This is the pod's status.reason, such as Evicted, or else the reason of its DisruptionTarget condition."""
     status_message: str = ""
-    """The kubelet's words beside it."""
+    """The kubelet explains the pod's status.reason in this message."""
     exit_message: str = ""
     oom_killed: bool = False
     """True if the last termination of the trainer container had the reason OOMKilled."""
     exit_code: int | None = None
-    """Of its trainer container, while that neither runs nor waits: after any other than 0 the kubelet is about to restart it."""
+    """The trainer container's exit code is set only while it is terminated. The kubelet restarts it unless the code is 0."""
     ran_seconds: float = 0.0
-    """Until then, after its last start."""
+    """The terminated trainer container ran for this many seconds after its last start."""
     restarts: int = 0
-    """Restarts of the trainer container."""
+    """The kubelet has restarted the trainer container this many times."""
     avoids: tuple[str, ...] = ()
-    """Nodes that it was made to keep off."""
+    """The pod's node affinity excludes these nodes."""
     hub: str = ""
-    """Where its agent was told to connect, and whom to trust."""
+    """The pod's agent is configured with this operator URL and CA fingerprint."""
 
     @property
     def place(self) -> str:
-        """As messages say where something happened."""
+        """Return the pod's slot, name and node, formatted for messages."""
         return f"slot {self.slot}, pod {self.name}, node {self.node or 'none'}"
 
     @property
     def done(self) -> bool:
-        """Its trainer container has ended well or as asked, and is not waited for. A sidecar may keep the pod running."""
+        """Return whether the trainer container exited successfully or on request, even if a sidecar is still running."""
         return self.exit_code in (0, TERMINATED_EXIT_CODE)
 
     @cached_property
@@ -138,18 +137,18 @@ class Pod:
 
 @dataclass(frozen=True, kw_only=True)
 class Agent:
-    """What the hub knows of one pod's agent."""
+    """This holds the latest report and the connection state of one pod's agent."""
 
     pod_uid: str
     report: Report
     connected: bool
     heard_seconds_ago: float
     steady_seconds: float = 1e9
-    """For how long it has been heard without a pause."""
+    """The agent has sent heartbeats without interruption for this many seconds."""
 
     @property
     def fresh(self) -> bool:
-        """Whether what its report does not say is not so. Without that, silence is no fact."""
+        """Return whether the agent is connected and its latest report is recent enough to describe its current state."""
         return self.connected and self.heard_seconds_ago <= FRESH_SECONDS
 
 
@@ -158,27 +157,27 @@ class Node:
     name: str
     ready: bool
     unreachable: bool
-    """Carries the unreachable or not-ready NoExecute taint."""
+    """True if the node has the unreachable or not-ready NoExecute taint."""
     cordoned: bool = False
     leaving: str = ""
-    """The taint by which somebody says that it is about to go; empty while nobody does."""
+    """This taint key announces that the node will be terminated soon. It is empty if there is no such taint."""
     likeness: tuple[str, ...] = ()
-    """Its lasting taints, as key:effect, and its kinds of devices."""
+    """The node's permanent taints (key:effect) and device types are used to find equivalent nodes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Fleet:
-    """The active jobs of one namespace."""
+    """These counts of active and failing jobs in one namespace are used to detect correlated failures."""
 
     jobs: int = 0
     failing: int = 0
-    """How many of them had made progress and then failed within the last minute."""
+    """This many jobs had made progress and then failed within the last minute."""
 
 
 def completed_step(reports: Iterable[Report]) -> int | None:
-    """The newest step that every rank has completed, of reports of one attempt; None when they tell of no rank.
+    """Return the latest step that all ranks have completed, given reports of one attempt, or None if they list no ranks.
 
-    No rank is ahead of another by more than one: what a report of some moment ago says can be older than that.
+    Ranks are never more than one step apart, so a larger difference only means that some reports are older.
     """
     steps = [rank.step for report in reports for rank in report.ranks]
     return max(min(steps), max(steps) - 1) if steps else None
@@ -186,111 +185,111 @@ def completed_step(reports: Iterable[Report]) -> int | None:
 
 @dataclass(frozen=True, kw_only=True)
 class World:
+    """A World is everything that the planner knows about one job and its cluster at one point in time."""
+
     now: datetime
     job: Job
     pods: tuple[Pod, ...] = ()
     agents: Mapping[str, Agent] = field(default_factory=dict)
-    """By pod UID. Only of pods that are this job's."""
+    """The agents of this job's pods are keyed by pod UID."""
     nodes: Mapping[str, Node] = field(default_factory=dict)
     cluster: str = ""
-    """Identity of this cluster: the UID of its kube-system namespace."""
+    """The UID of the kube-system namespace identifies this cluster."""
     receivers: frozenset[str] = frozenset()
     """The job's namespace may use the alert receivers with these names."""
     owner_alive: bool | None = None
-    """Whether a job with the UID named by the run's owner lives in this cluster, from a live read; None: not asked."""
+    """True if the other job that owns the checkpoint run still exists in this cluster. None if this was not checked."""
     foreign_pods: tuple[str, ...] = ()
-    """Names of pods of ours that exist under another owner UID: an older job of this name still ends."""
+    """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
-    """Nodes that are ready and hold no rank pod of any job. Looked up where a pod is lost or ranks failed of late only."""
+    """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent failure."""
     fleet: Fleet = Fleet()
-    """The jobs in this job's namespace."""
+    """This counts the active and failing jobs in this job's namespace."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
     refused: str = ""
-    """The server's words when it refused a pod of this job last (quota, an admission policy); empty since it took one."""
+    """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
     held_up: Mapping[str, str] = field(default_factory=dict)
-    """By pod UID: what the kubelet said lately of a pod that it does not get to start."""
+    """This maps the UID of a pod that fails to start to its latest kubelet warning event."""
     hub: str = ""
-    """Where this operator's hub is, and its authority, as pods are told them."""
+    """New pods are configured with this operator URL and CA fingerprint."""
     secret: bytes = field(default=b"", repr=False)
-    """Known to operators of this installation alone. What agents prove to each other is derived from it."""
+    """Only the operator knows this secret. The keys that agents use to authenticate each other are derived from it."""
     hub_started_seconds_ago: float = 1e9
-    """How long this operator process has been listening. Shortly after its start, silence means nothing."""
+    """The operator has accepted agent connections for this many seconds. Heartbeats may be missing shortly after startup."""
 
     @cached_property
     def living(self) -> tuple[Pod, ...]:
-        """Pods that neither ended nor are being deleted, the oldest of each slot first."""
+        """Return the pods that are neither finished nor terminating, sorted by slot and then oldest first."""
         living = [pod for pod in self.pods if pod.alive]
-        living.sort(key=attrgetter("incarnation"))  # twice by a number is quicker than once by a pair
+        living.sort(key=attrgetter("incarnation"))  # Two stable integer sorts are faster than one tuple sort.
         living.sort(key=attrgetter("slot"))
         return tuple(living)
 
     @cached_property
     def current(self) -> Mapping[int, Pod]:
-        """The living pod of each slot, the newest if there are several. In the order of slots, as all that follows from it."""
+        """Return the newest active pod of each slot, in slot order."""
         return {pod.slot: pod for pod in self.living if pod.slot != SPARE}
 
     @cached_property
     def newest(self) -> Mapping[int, Pod]:
-        """The newest pod of each slot, whether it lives or not."""
+        """Return the newest pod of each slot, including finished and terminating pods."""
         return {pod.slot: pod for pod in sorted(self.pods, key=attrgetter("incarnation"))}
 
     @cached_property
     def spares(self) -> tuple[Pod, ...]:
-        """Living pods that wait for a slot, the oldest first."""
+        """Return the active spare pods, oldest first."""
         return tuple([pod for pod in self.living if pod.slot == SPARE])
 
     @cached_property
     def heard(self) -> Mapping[int, Agent]:
-        """The agent of each slot's living pod, if it has been heard since this operator started."""
+        """Return the agents of active pods that have reported since the operator started, keyed by slot."""
         agents = self.agents
         return {slot: agents[pod.uid] for slot, pod in self.current.items() if pod.uid in agents}
 
     @cached_property
     def reports(self) -> Mapping[int, Report]:
-        """The newest report of each slot's living pod."""
+        """Return the latest agent report of each active pod, keyed by slot."""
         return {slot: agent.report for slot, agent in self.heard.items()}
 
     @cached_property
     def unheard(self) -> Mapping[int, Pod]:
-        """By slot, living pods whose agents have not been heard since this operator started."""
+        """Return the active pods whose agents have not reported since the operator started, keyed by slot."""
         if len(self.heard) == len(self.current):
             return {}
         return {slot: pod for slot, pod in self.current.items() if slot not in self.heard}
 
     @property
     def reconnecting(self) -> bool:
-        """Whether this operator has just started and does not hear all agents yet: what it is not told may be as it was."""
+        """Return whether the operator has just started and is still waiting for agents to reconnect."""
         return self.hub_started_seconds_ago < RECONNECT_SECONDS and bool(self.unheard)
 
     @cached_property
     def silent(self) -> Mapping[int, Agent]:
-        """By slot, agents of living pods that were heard and are not now."""
+        """Return the agents of active pods that have disconnected or stopped sending heartbeats, keyed by slot."""
         return {slot: agent for slot, agent in self.heard.items() if not agent.fresh}
 
     @cached_property
     def running(self) -> list[Report]:
-        """The newest reports that tell of the released attempt."""
+        """Return the latest agent reports of the current attempt, or an empty list if its ranks have not started."""
         status = self.job.status
-        return (
-            [report for report in self.reports.values() if report.attempt == status.attempt]
-            if status.ranks_started
-            else []
-        )
+        if not status.ranks_started:
+            return []
+        return [report for report in self.reports.values() if report.attempt == status.attempt]
 
     @cached_property
     def completed(self) -> int | None:
-        """The newest step that every rank of the released attempt has completed; None when nothing is heard of one."""
+        """Return the latest step that all ranks of the current attempt have completed, or None if no rank has reported."""
         return completed_step(self.running)
 
     @cached_property
     def reached(self) -> int:
-        """As the status says it, or further by what has been heard since."""
+        """Return the job's last completed step, from its status or from more recent agent reports."""
         status = self.job.status
         return max(reached(status), self.completed or 0) if status.goodput is not None else status.highest_step
 
     def limit_seconds(self, phase: Phase) -> float:
-        """How long a rank may stand still in it."""
+        """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job
         return limit_seconds(
             phase, job.status.phase_durations, job.watching.timeouts, scripted=job.spec.training is None
@@ -298,22 +297,22 @@ class World:
 
     @cached_property
     def quiet_seconds(self) -> float:
-        """Since when no rank has moved, or printed where it does not tell that it moves: one often prints for all."""
+        """Return the seconds since any rank last made progress. Log output counts for ranks that do not report progress."""
         ranks = (rank for report in self.running for rank in report.ranks if rank.exit_code is None)
         return min((max(rank.stalled_seconds, rank.no_output_seconds) for rank in ranks), default=0.0)
 
     @cached_property
     def speaking(self) -> Mapping[int, Report]:
-        """Reports that tell of lines which log rules look for: of most large jobs none does."""
+        """Return the agent reports that contain log rule observations, keyed by slot."""
         return {slot: report for slot, report in self.reports.items() if report.log}
 
     @cached_property
     def elsewhere(self) -> tuple[Pod, ...]:
-        """Living pods whose agents look for another installation of the operator: they will never connect to this one."""
+        """Return the active pods that can never connect because they are configured for another operator installation."""
         return tuple(pod for pod in self.unheard.values() if pod.hub != self.hub)
 
     def with_status(self, status: JobStatus) -> "World":
-        """The same instant with another status. What was looked up of pods and agents is taken along, not looked up again."""
+        """Return a copy of the observed state with a different job status, reusing cached properties that remain valid."""
         other = replace(self, job=replace(self.job, status=status))
         before = self.job.status
         is_same = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
@@ -329,13 +328,13 @@ OF_THE_ATTEMPT = ("running", "completed", "quiet_seconds")
 @dataclass(frozen=True, kw_only=True)
 class CreatePod:
     slot: int
-    """Or names.SPARE."""
+    """The new pod gets this index in the job, or names.SPARE if it is a spare."""
     incarnation: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class GiveSlot:
-    """A spare becomes the pod of a slot, under a new number: whatever the slot had before is older."""
+    """This action assigns a slot to a spare pod, with a new incarnation that supersedes the slot's earlier pods."""
 
     name: str
     uid: str
@@ -347,14 +346,14 @@ class GiveSlot:
 class DeletePod:
     name: str
     uid: str
-    """Precondition: never delete a namesake."""
+    """The UID is a deletion precondition that protects a newer pod with the same name."""
     grace_seconds: int | None = None
     why: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class EmitEvent:
-    """An event on the job. The execution drops repeats of the same reason and message."""
+    """This action emits a Kubernetes event for the job. Repeats of the same reason and message are dropped."""
 
     reason: Reason
     message: str
@@ -363,7 +362,7 @@ class EmitEvent:
 
 @dataclass(frozen=True, kw_only=True)
 class DeleteJob:
-    """The job's time to live after its end is over."""
+    """This action deletes a finished job whose time to live has expired."""
 
 
 Action = CreatePod | GiveSlot | DeletePod | EmitEvent | DeleteJob
@@ -371,17 +370,19 @@ Action = CreatePod | GiveSlot | DeletePod | EmitEvent | DeleteJob
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
+    """A Plan is the planner's decision for one job: its new status, the actions to run and the directives for its agents."""
+
     reason: Reason
     message: str
     status: JobStatus
-    """The whole status as it should be. Written before any action, with the resourceVersion it was decided on."""
+    """The complete desired job status is written before any action, with the observed resourceVersion as a precondition."""
     urgent: bool = False
-    """Whether status must be written now and succeed before actions and directives; otherwise it may be coalesced."""
+    """If true, the status must be written before actions run and directives are sent. Otherwise the write may be delayed."""
     actions: tuple[Action, ...] = ()
     directives: Mapping[str, Directive] = field(default_factory=dict)
-    """By pod UID. A pod that is not named here gets no directive."""
+    """The directives for agents are keyed by pod UID. Pods without an entry receive none."""
     recheck_after: float = 30.0
-    """Seconds after which to plan again if nothing wakes the job before."""
+    """The job is reconciled again after this many seconds, unless an event triggers it earlier."""
 
 
 PodBody = dict[str, Any]

@@ -1,7 +1,6 @@
-"""How long a rank may stay in one place, by phase: given, learned from this job, or a careful default. Pure.
+"""Phase timeouts limit how long a rank may go without progress. They are configured, learned from the job, or defaults.
 
-An evaluation, a checkpoint, a compilation or a wait for data each have a limit of their own, so that none of them is
-ever taken for a hang. Called by the planner.
+Evaluation, checkpointing, compilation and data loading each have their own timeout, so they are not mistaken for hangs.
 """
 
 import hashlib
@@ -15,16 +14,14 @@ from ciuic_api.wire.phases import Phase
 
 LEAST_SECONDS = 30.0
 STORAGE_AWAY_SECONDS = 600.0
-"""The least for data, however quickly it came before: servers of files fail over, and S3 comes back, in less than this, and a
-restart brings neither back sooner."""
+"""A learned data loading timeout is never shorter than this. Storage outages usually end sooner, and a restart cannot help."""
 SCRIPT_SECONDS = 600.0
-"""The least for a script, whatever phase it names: one rank may evaluate or save for all without a word, on storage that is
-away for a moment."""
+"""A learned timeout for a custom script is never shorter than this, because a rank may evaluate or save without reporting it."""
 FACTOR = 4.0
 SAMPLES = 20
-"""Stays of one rank in a phase from which on their 99th percentile says something."""
+"""A rank must complete a phase this many times before its p99 duration is used to compute the timeout."""
 GROWTH = 1.1
-"""A pace is written down again when it has grown by this much: the status does not follow every tenth of a second."""
+"""A stored p99 phase duration is updated only when it grows by this factor, which limits status writes."""
 DEFAULTS: Mapping[Phase, float] = {
     Phase.INIT: 600.0,
     Phase.COMPILE: 1800.0,
@@ -39,18 +36,23 @@ DEFAULTS: Mapping[Phase, float] = {
 
 
 def limit_seconds(phase: Phase, paces: Iterable[PhaseDuration], given: Timeouts, *, scripted: bool) -> float:
+    """Return a phase's timeout in seconds: the configured value, else 4 times its p99 duration, else the default."""
     chosen = given.get_seconds(phase)
     if chosen is not None:
         return float(chosen)
     for pace in paces:
         if pace.phase == phase:
-            least = SCRIPT_SECONDS if scripted else STORAGE_AWAY_SECONDS if phase == Phase.DATA else LEAST_SECONDS
-            return max(least, FACTOR * pace.p99_milliseconds / 1000)
+            minimum = LEAST_SECONDS
+            if scripted:
+                minimum = SCRIPT_SECONDS
+            elif phase == Phase.DATA:
+                minimum = STORAGE_AWAY_SECONDS
+            return max(minimum, FACTOR * pace.p99_milliseconds / 1000)
     return DEFAULTS.get(phase, max(DEFAULTS.values()))
 
 
 def learned(known: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:
-    """The slowest slot counts, and the slowest that was ever seen: a limit only grows while the job stays the same."""
+    """Update the stored p99 duration of each phase from the slowest pod's report. Stored durations never decrease."""
     counts: dict[Phase, int] = {}
     slowest: dict[Phase, float] = {}
     for report in reports:
@@ -66,7 +68,7 @@ def learned(known: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tupl
 
 
 def pace_key(spec: JobSpec) -> str:
-    """Changes with what changes how long a step takes; what was learned before says nothing then."""
+    """Hash the spec fields that affect step time. Learned phase durations become invalid when this hash changes."""
     fields = {"nodes", "ranks_per_node", "accelerator", "image", "pod_template", "training", "command"}
     text = spec.model_dump_json(include=fields)
     return hashlib.sha256(text.encode()).hexdigest()[:16]

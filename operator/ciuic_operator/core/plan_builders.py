@@ -1,4 +1,4 @@
-"""How rules say what they decided. Pure."""
+"""These pure helpers build the plans that planner rules return."""
 
 from dataclasses import replace
 from typing import NamedTuple
@@ -11,11 +11,11 @@ from .model import Action, EmitEvent, Plan, World
 from .status import changed, held, in_state, timestamp, with_condition, without
 
 PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.SELECTING_CHECKPOINT})
-"""Ordinary waits of a second or two: in the status, but not worth an event each."""
+"""These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
 
 
 def starting_state(status: JobStatus) -> State:
-    """Restarting is told apart from the first start until ranks run again."""
+    """Return the job state to show while ranks are starting: Restarting during a restart, otherwise Pending."""
     return State.RESTARTING if status.state is State.RESTARTING else State.PENDING
 
 
@@ -31,7 +31,7 @@ def say(
     warning: bool = False,
     recheck_after: float = 30.0,
 ) -> Plan:
-    """A plan whose status says state, reason and message; a change of reason becomes an event."""
+    """Build a plan that sets the job's state, reason and message, and emits an event if the reason has changed."""
     before = world.job.status
     if status.start_time is None:
         status = changed(status, start_time=timestamp(world.now))
@@ -90,19 +90,19 @@ def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) 
 
 
 def settled(world: World, status: JobStatus) -> JobStatus:
-    """Of ranks that move, or are gone: what was asked because they stood still is asked no more."""
+    """Clear the Stalled condition, the diagnostics request and the backoff after ranks have made progress or exited."""
     status = changed(status, diagnostics_request_time=None, backoff=None)
     return with_condition(status, ConditionKind.STALLED, False, "Progressing", "", world.now)
 
 
 def fail(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
-    """The end: nothing is restarted any more."""
+    """Build a plan that marks the job as Failed, after which it is never restarted."""
     status = changed(settled(world, status), completion_time=timestamp(world.now))
     return say(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
-    """The number is persisted before anybody hears of it. An attempt that never ran is nobody's parent."""
+    """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
     parent = status.attempt if status.ranks_started else status.parent
     return changed(
         settled(world, status), attempt=status.attempt + 1, ranks_started=False, parent=parent, restored=None
@@ -110,6 +110,6 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
 
 
 def waits(world: World, reason: Reason, message: str) -> Plan:
-    """Ranks do not start: somebody has to act, or something to come back."""
+    """Build a plan with a warning that ranks cannot start until the user acts or a dependency recovers."""
     status = world.job.status
     return say(world, status, starting_state(status), reason, message, warning=True, recheck_after=5.0)

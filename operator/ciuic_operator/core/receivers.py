@@ -1,4 +1,4 @@
-"""Who can be told in a chat: the chart's `alerts.receivers` without their Secrets. Pure; read by `settings` at the start."""
+"""This module parses the alert receivers configured in the chart value `alerts.receivers`, without their Secrets."""
 
 import enum
 import json
@@ -24,7 +24,7 @@ class ReceiverType(enum.StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Receiver:
-    """By the name that jobs use. Its URL and key are files, read when something is sent."""
+    """A receiver is a named destination for alerts. Its URL and signing key are read from files when an alert is sent."""
 
     name: str
     type: ReceiverType
@@ -38,26 +38,26 @@ class Receiver:
 
 
 def receivers(text: str) -> tuple[Receiver, ...]:
-    """From a JSON list of {name, type, language, namespaces}. Raises ValueError with what is wrong."""
+    """Parse alert receivers from a JSON list of {name, type, language, namespaces}. Raises ValueError if it is invalid."""
     entries = json.loads(text)
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
-        raise ValueError("it is no list of objects")
+        raise ValueError("the value is not a list of objects")
     found = tuple(_receiver(entry) for entry in entries)
     names = [receiver.name for receiver in found]
     if twice := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"{twice} is there twice")
+        raise ValueError(f"receiver {twice} is defined more than once")
     return found
 
 
 def _receiver(entry: dict[str, Any]) -> Receiver:
     name, kind, language = entry.get("name", ""), entry.get("type", ""), entry.get("language", "en")
-    # The name is part of a path and of a metric's label.
+    # The name is used in a file path and in a metric label.
     if not re.fullmatch(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", str(name)) or len(name) > RECEIVER_NAME_MAX:
-        raise ValueError(f"name {name!r} is not made of lower-case letters, digits and dashes")
+        raise ValueError(f"name {name!r} must be at most {RECEIVER_NAME_MAX} lowercase letters, digits and dashes")
     if kind not in list(ReceiverType):
-        raise ValueError(f"type {kind!r} of {name} is none of {', '.join(ReceiverType)}")
+        raise ValueError(f"type {kind!r} of {name} must be one of {', '.join(ReceiverType)}")
     if language not in LANGUAGES:
-        raise ValueError(f"language {language!r} of {name} is none of {', '.join(LANGUAGES)}")
+        raise ValueError(f"language {language!r} of {name} must be one of {', '.join(LANGUAGES)}")
     namespaces = entry.get("namespaces", ["*"])
     if not isinstance(namespaces, list) or not namespaces:
         raise ValueError(f"namespaces of {name} is {namespaces!r}; use a non-empty list, or omit it to allow all")

@@ -1,4 +1,4 @@
-"""What one operator process is told by its environment. Parsed once, by `__main__`."""
+"""The operator reads these settings from environment variables at startup."""
 
 import logging
 import re
@@ -12,45 +12,45 @@ from .receivers import Receiver, receivers
 
 LEASE_NAMESPACE = "kube-system"
 LEASE_NAME = "deepseekjob-operator"
-"""One for the whole cluster: two operators that both watch all namespaces would fight over every job."""
+"""All installations share one leader election Lease, because two cluster-wide operators would conflict over every job."""
 
 
 class SettingsError(ValueError):
-    """An environment variable that cannot be used; the message names it, its value and the remedy."""
+    """An environment variable is invalid. The message gives its name, its value and how to fix it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
     release_name: str = "deepseekjob"
     release_namespace: str = "deepseekjob-system"
-    """Together the identity of this installation: the Lease and the hub's CA belong to it."""
+    """The Helm release name and namespace identify the installation that owns the Lease and the agent server's CA."""
     pod_name: str = ""
     pod_uid: str = ""
-    """Of the operator's own pod; empty outside a cluster. A Lease held by the same pod was held by a process that died."""
+    """The name and UID of the operator's own pod let it reclaim its Lease after a restart. They are empty outside a cluster."""
     hub_host: str = "deepseekjob.deepseekjob-system.svc"
-    """Name or address at which rank pods reach the hub; the hub's certificate is issued for it."""
+    """Rank pods connect to the agent server at this host name or address. The TLS certificate is issued for it."""
     hub_port: int = 8443
     hub_ca_secret: str = "deepseekjob-hub-ca"
-    """Secret of the release namespace that keeps the hub's certificate authority."""
+    """This Secret in the release namespace stores the agent server's certificate authority."""
     webhook_port: int | None = None
     """The checkpoint label webhook listens on this port. None disables it."""
     metrics_port: int = 8080
-    """Serves /metrics, /healthz and /readyz."""
+    """This port serves /metrics, /healthz and /readyz."""
     lease_seconds: float = 15.0
-    """A holder that has not renewed for this long may be replaced. It stops writing after two thirds of it."""
+    """A leader that has not renewed its Lease for this long may be replaced. It stops writing after two thirds of this time."""
     kubeconfig: str | None = None
-    """Outside a cluster: path of a kubeconfig file."""
+    """The operator uses this kubeconfig file when it runs outside a cluster."""
     trainer_image: str = ""
     """The image for jobs that do not set spec.image. If it is empty, such jobs are rejected."""
     log_level: str = "INFO"
     receivers: tuple[Receiver, ...] = ()
-    """Of CIUIC_ALERT_RECEIVERS: the chart's alerts.receivers, without their Secrets."""
+    """The alert receivers come from CIUIC_ALERT_RECEIVERS, which the chart sets from alerts.receivers."""
     alerts_folder: str = "/etc/deepseekjob/alerts"
-    """Holds a folder for each receiver, with the files `url` and `secret`: its Secret, mounted."""
+    """Each alert receiver's Secret is mounted in a subdirectory of this path, as the files `url` and `secret`."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
     chaos_allowed: bool = False
-    """Of CIUIC_CHAOS_ALLOWED: whether ranks of new pods may be hurt on purpose."""
+    """True if CIUIC_CHAOS_ALLOWED permits fault injection in new pods."""
 
     @property
     def release(self) -> str:
@@ -62,18 +62,16 @@ class Settings:
 
 
 def from_environment(environ: Mapping[str, str]) -> Settings:
-    """Raises SettingsError. What is absent or empty has its default."""
+    """Read the operator's settings, using defaults for unset or empty variables. Raises SettingsError for invalid values."""
 
     def text(name: str, default: str) -> str:
         return environ.get(name) or default
 
-    release, namespace = (
-        text("CIUIC_RELEASE_NAME", "deepseekjob"),
-        text("CIUIC_RELEASE_NAMESPACE", "deepseekjob-system"),
-    )
+    release = text("CIUIC_RELEASE_NAME", "deepseekjob")
+    namespace = text("CIUIC_RELEASE_NAMESPACE", "deepseekjob-system")
     level = text("CIUIC_LOG_LEVEL", "INFO").upper()
     if level not in logging.getLevelNamesMapping():
-        raise SettingsError(f"CIUIC_LOG_LEVEL is {level!r}; write DEBUG, INFO, WARNING or ERROR")
+        raise SettingsError(f"CIUIC_LOG_LEVEL is {level!r}; use DEBUG, INFO, WARNING or ERROR")
     return Settings(
         release_name=release,
         release_namespace=namespace,
@@ -100,28 +98,28 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
 def _port(environ: Mapping[str, str], name: str, default: int) -> int:
     text = environ.get(name) or str(default)
     if not text.isdecimal() or not 1 <= int(text) <= 65535:
-        raise SettingsError(f"{name} is {text!r}; write a port from 1 to 65535")
+        raise SettingsError(f"{name} is {text!r}; use a port from 1 to 65535")
     return int(text)
 
 
 def _seconds(environ: Mapping[str, str], name: str, default: float) -> float:
     text = environ.get(name) or str(default)
     if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) or float(text) < 3:
-        raise SettingsError(f"{name} is {text!r}; write seconds, at least 3")
+        raise SettingsError(f"{name} is {text!r}; use a number of seconds, at least 3")
     return float(text)
 
 
 def _parse_limit_seconds(environ: Mapping[str, str], name: str, default: int) -> int:
     text = environ.get(name) or str(default)
     if not text.isdecimal():
-        raise SettingsError(f"{name} is {text!r}; write a whole number of seconds, or 0 to turn it off")
+        raise SettingsError(f"{name} is {text!r}; use a whole number of seconds, or 0 to turn it off")
     return int(text)
 
 
 def _switch(environ: Mapping[str, str], name: str) -> bool:
     text = environ.get(name) or "false"
     if text not in ("true", "false"):
-        raise SettingsError(f"{name} is {text!r}; write true or false")
+        raise SettingsError(f"{name} is {text!r}; use true or false")
     return text == "true"
 
 
@@ -130,5 +128,5 @@ def _receivers(text: str) -> tuple[Receiver, ...]:
         return receivers(text) if text else ()
     except ValueError as error:
         raise SettingsError(
-            f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; write a JSON list of {{name, type, language}}: {error}"
+            f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; use a JSON list of {{name, type, language}}: {error}"
         ) from error

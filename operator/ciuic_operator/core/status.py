@@ -1,4 +1,4 @@
-"""Status values: what changes from one to the next, conditions, time stamps. Pure; used by the planner."""
+"""These pure helpers read and update a job's status, including its conditions and timestamps."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -18,7 +18,7 @@ def parse_time(text: str) -> datetime:
 
 
 def seconds_since(text: str | None, now: datetime) -> float:
-    """0 for a time that was never set."""
+    """Return the seconds since an RFC 3339 timestamp, or 0 if the timestamp is not set."""
     return (now - parse_time(text)).total_seconds() if text else 0.0
 
 
@@ -43,7 +43,7 @@ changed = _make_updater(JobStatus)
 def in_state(
     status: JobStatus, state: State, reason: Reason, message: str, now: datetime, generation: int
 ) -> JobStatus:
-    """The status with state, reason and message set and the conditions that follow from them."""
+    """Return a copy of the job status with the given state, reason and message, and with matching conditions."""
     since = status.state_since if status.state is state and status.state_since else timestamp(now)
     status = changed(
         status,
@@ -108,18 +108,21 @@ def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
 
 
 def held(status: JobStatus, kind: str) -> Condition | None:
-    """The condition of this kind; None while it does not hold."""
+    """Return the condition of the given type if its status is True, otherwise None."""
     return next((one for one in status.conditions if one.type == kind and one.status == "True"), None)
 
 
 def without(status: JobStatus, condition: Condition) -> JobStatus:
-    """For another of its kind, which would change nothing beside it."""
+    """Return a copy of the job status without the given condition, so that it can be set again with new content."""
     return changed(status, conditions=tuple(one for one in status.conditions if one is not condition))
 
 
 def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
-    """S3 has a record of each attempt up to the one that committed last. Those since then stand here alone: where there are too
-    many, the second takes the place of the oldest, which has nothing in S3."""
+    """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
+
+    S3 records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
+    entry inherits its parent, restored checkpoint and skipped samples.
+    """
     links, committed = [*status.lineage, link], status.last_committed
     while len(links) > MAX_LINEAGE_LINKS:
         gone = links.pop(0)

@@ -1,6 +1,6 @@
-"""Which limit of its own a pod was evicted for, or that it has filled its node: its next life would again. Pure; used by `health`.
+"""This module recognizes evictions caused by a pod's own disk usage, which a replacement pod would repeat.
 
-The kubelet calls these evictions what it calls those of a node that is short of something. Only its message tells them apart.
+The kubelet uses the same reason for these as for node pressure evictions, so only its message distinguishes them.
 """
 
 import re
@@ -14,14 +14,13 @@ CONTAINERS = re.compile(
 _BYTES = r"(\d+(?:k|[KMGTP]i|[MGTP])?)"
 NODE_LOW = re.compile(rf"low on resource: ephemeral-storage\. Threshold quantity: {_BYTES}, ")
 USED = re.compile(rf"Container (\S+) was using {_BYTES}, request is \w+, has larger consumption of ephemeral-storage")
-"""Of whoever is evicted when a node's disk is full, be its own part large or small: one that used more than the node keeps free
-has filled it."""
+"""This pattern extracts a container's disk usage from an eviction message. Usage above the eviction threshold is blamed on it."""
 FIELDS = {"cache": "cache.size"}
-"""Volumes that the job itself sizes. Those in memory can not grow beyond their limit."""
+"""These spec fields set the size limits of disk-backed volumes. Memory-backed volumes cannot exceed their limits."""
 
 
 def remedy(message: str) -> str:
-    """What to raise; empty when the eviction was no doing of the pod."""
+    """Return advice for a kubelet eviction message, or an empty string if the pod did not cause its own eviction."""
     if volume := VOLUME.search(message):
         name = volume["name"]
         return f"raise {FIELDS.get(name, f'the sizeLimit of volume {name} in spec.podTemplate')}, or write less there"

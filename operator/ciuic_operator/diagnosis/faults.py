@@ -1,6 +1,6 @@
-"""What is wrong with the current attempt, and where. Pure; the planner decides what follows from it.
+"""These pure functions find the faults of a job's current attempt and locate them by rank, pod and node.
 
-Only facts count: a pod's or node's state in Kubernetes, or what an agent itself reports. Silence is looked at in `silence`.
+They use only Kubernetes state and explicit agent reports. Missing heartbeats are handled in `heartbeats`.
 """
 
 import signal
@@ -24,15 +24,15 @@ DISRUPTIONS = frozenset(
         Reason.RESTART_REQUESTED,
     }
 )
-"""Not the job's doing: restarts that they cause are free."""
+"""These failures are not caused by the job, so they do not count toward its restart limit."""
 
 JUDGED = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
-"""Said of ranks that live."""
+"""These faults are inferred while the ranks are still running, so they can be false positives."""
 
 IMAGE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 CONFIG_REASONS = frozenset({"CreateContainerConfigError", "CreateContainerError", "RunContainerError"})
 RESTART_WAITS = IMAGE_REASONS | CONFIG_REASONS | {"CrashLoopBackOff"}
-"""Of a container that has ended, and does not run again at once."""
+"""These waiting reasons mean that a terminated container will not restart immediately."""
 
 EVICTIONS = frozenset(
     {
@@ -45,7 +45,7 @@ EVICTIONS = frozenset(
         "NodeShutdown",
     }
 )
-"""What Kubernetes says of pods that it ends by itself; the last two where a node shuts down."""
+"""Kubernetes sets these reasons on pods that it evicts or preempts. The last two indicate a node shutdown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,24 +53,24 @@ class Fault:
     reason: Reason
     message: str
     slot: int | None
-    """None: of the whole job."""
+    """The fault occurred in the pod with this index, or affects the whole job if it is None."""
     rank: int | None = None
     node: str | None = None
     incarnation: int | None = None
-    """Of the pod that ended, where it is that."""
+    """If the fault is a terminated pod, this is that pod's incarnation (serial number)."""
     fingerprint: str = ""
     kind: FailureKind = FailureKind.OTHER
     seconds_ago: float = 0.0
     known_seconds_ago: float = 0.0
-    """Since when the operator could know of it."""
+    """The operator received the report of the fault this many seconds ago."""
     evidence: str | None = None
-    """Where more can be read."""
+    """The diagnostics collected for the fault are stored at this URI."""
     checkpoint: CheckpointId | None = None
     """The checkpoint that could not be restored."""
     nodes: int = 1
-    """Nodes that failed at once. When there are more, `node` is none."""
+    """This many nodes failed together. If there are several, no single node is blamed."""
     free: bool = False
-    """Many jobs failed at once."""
+    """True if many jobs failed together, in which case the fault does not count toward the restart limit."""
 
     @property
     def counted(self) -> bool:
@@ -78,10 +78,10 @@ class Fault:
 
 
 def faults(world: World) -> list[Fault]:
-    """Faults of the released attempt, the likeliest cause first.
+    """Return the faults of the running attempt, with the most likely root cause first.
 
-    When one rank dies its peers fail soon after with broken connections: what failed first caused the rest, and what
-    Kubernetes says of a pod explains what its agent says.
+    When one rank dies, the others soon fail with connection errors. Pod-level faults therefore come first, followed by
+    rank failures from oldest to newest.
     """
     status = world.job.status
     found: list[Fault] = []
@@ -91,7 +91,7 @@ def faults(world: World) -> list[Fault]:
         if slot not in current:
             found.append(pod_fault(world, slot, _just_ended(world, slot)))
         elif _restart_waits(world, slot):
-            found.append(_container_fault(current[slot], "it ended"))
+            found.append(_container_fault(current[slot], "the container exited"))
         else:
             known = world.heard[slot].heard_seconds_ago
             found.extend(
@@ -99,7 +99,7 @@ def faults(world: World) -> list[Fault]:
                 for fault in _agent_faults(reports[slot], current[slot], slot, status.attempt, steps)
             )
     if found:
-        # What began to end a pod is known before the pod has ended: ranks elsewhere stop for it.
+        # A pod that is still terminating may already have caused ranks in other pods to stop.
         leaving = [pod for pod in current.values() if pod.status_reason in EVICTIONS or is_ending(world, pod)]
         found = [pod_fault(world, pod.slot, pod) for pod in leaving] + found + [*broken_gpus(world)]
     gone = [fault for fault in found if fault.rank is None]
@@ -110,19 +110,19 @@ def faults(world: World) -> list[Fault]:
 
 
 def _just_ended(world: World, slot: int) -> Pod | None:
-    """What is left of a pod with an earlier failure, for its log, says nothing of the one that came after it."""
+    """Return the slot's newest pod, unless its failure is already recorded and it is retained only for its logs."""
     newest = world.newest.get(slot)
     known = {entry.incarnation for entry in world.job.status.failure_history}
     return newest if newest is not None and newest.incarnation not in known else None
 
 
 def is_ending(world: World, pod: Pod) -> bool:
-    """Its agent was asked to end. A node that shuts down asks for that, and says nothing of it to the API server before."""
+    """Return whether the pod's agent received SIGTERM. During a node shutdown, this happens before the pod status changes."""
     return pod.uid in world.agents and world.agents[pod.uid].report.terminating
 
 
 def _restart_waits(world: World, slot: int) -> bool:
-    """Of the trainer's container. A sidecar's pause, or one that is over, is none: then the agent is heard."""
+    """Return whether a pod's trainer container is waiting to restart. A recent heartbeat overrides the pod status."""
     pod, agent = world.current[slot], world.heard.get(slot)
     is_heard = agent is not None and agent.fresh
     is_down = pod.exit_code is not None or pod.waiting_reason in RESTART_WAITS
@@ -130,7 +130,7 @@ def _restart_waits(world: World, slot: int) -> bool:
 
 
 def _troubled(world: World) -> list[int]:
-    """Slots without a pod, and those whose report says more than that all ranks run: none, nearly always."""
+    """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
     current, reports, slots = world.current, world.reports, range(world.job.spec.nodes)
     attempt, running = world.job.status.attempt, AgentState.RUNNING
     gone = [slot for slot in slots if slot not in current or _restart_waits(world, slot)]
@@ -147,18 +147,18 @@ def _troubled(world: World) -> list[int]:
 
 
 def failed_check(report: Report) -> str:
-    """What the agent found first when it looked at its pod before any rank; empty when all is as asked for."""
+    """Return the message of the pod's first failed preflight check, or an empty string if none failed."""
     problems = report.preflight.problems if report.preflight is not None else ()
     return problems[0].full_message if problems else ""
 
 
 def unusable(report: Report) -> str:
-    """Why no rank can run in this pod; empty when one can."""
+    """Return the preflight failure or GPU fault that prevents ranks from running in a pod, or an empty string."""
     return failed_check(report) or gpu_faults.broken(report)
 
 
 def broken_gpus(world: World) -> Iterator[Fault]:
-    """GPUs that no process can use any more: where ranks fail, anywhere, or stand still beside one, it is the cause."""
+    """Yield a fault for each pod with an unusable GPU, which is the likely cause of any rank failure or stall."""
     for slot, report in world.reports.items():
         if report.gpu_faults and report.attempt == world.job.status.attempt and (why := gpu_faults.broken(report)):
             pod = world.current[slot]
@@ -167,34 +167,34 @@ def broken_gpus(world: World) -> Iterator[Fault]:
 
 
 def pod_fault(world: World, slot: int, dead: Pod | None) -> Fault:
-    """`dead`: the newest pod of the slot, or one that is about to end."""
+    """Classify why a pod has terminated or is terminating. The pod is None if it no longer exists."""
     if dead is None:
         return Fault(
-            reason=Reason.POD_DELETED, slot=slot, message=f"the pod of slot {slot} is gone", fingerprint="gone"
+            reason=Reason.POD_DELETED, slot=slot, message=f"the pod of slot {slot} no longer exists", fingerprint="gone"
         )
     node = world.nodes.get(dead.node or "")
     where = f"pod {dead.name} (slot {slot}, node {dead.node or 'none'})"
     why = f": {dead.exit_message}" if dead.exit_message else ""
-    # Of a node that is away, or one that somebody has put there.
+    # The taint may come from a node failure or from an administrator.
     by_taint = dead.status_reason == "DeletionByTaintManager"
-    has_no_node = dead.status_reason == "DeletionByPodGC"  # it was taken out of the cluster
+    has_no_node = dead.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
     if remedy := evictions.remedy(dead.status_message):
         reason, verb = Reason.STORAGE_EXCEEDED, f"was evicted: {dead.status_message.rstrip('.')}; {remedy}"
     elif dead.status_reason in EVICTIONS:
         why = f": {dead.status_message}" if dead.status_message else why
         reason, verb = Reason.POD_EVICTED, f"was evicted ({dead.status_reason}){why}"
     elif has_no_node or (node is not None and node.unreachable) or (by_taint and (node is None or not node.ready)):
-        reason, verb = Reason.NODE_LOST, "is lost with its node"
+        reason, verb = Reason.NODE_LOST, "was lost because its node is unavailable"
     elif dead.deleting and node is not None and node.leaving:
-        reason, verb = Reason.POD_EVICTED, f"has left its node, which is about to go (taint {node.leaving})"
+        reason, verb = Reason.POD_EVICTED, f"was drained from a terminating node (taint {node.leaving})"
     elif by_taint:
-        reason, verb = Reason.POD_EVICTED, "was evicted for a taint of its node"
+        reason, verb = Reason.POD_EVICTED, "was evicted because of a node taint"
     elif dead.deleting:
         reason, verb = Reason.POD_DELETED, "was deleted"
     elif is_ending(world, dead):
-        reason, verb = Reason.POD_DELETED, "was asked to end"
+        reason, verb = Reason.POD_DELETED, "received SIGTERM"
     else:
-        reason, verb = Reason.POD_FAILED, f"ended in phase {dead.phase}{why}"
+        reason, verb = Reason.POD_FAILED, f"terminated in phase {dead.phase}{why}"
     return Fault(
         reason=reason,
         slot=slot,
@@ -206,24 +206,24 @@ def pod_fault(world: World, slot: int, dead: Pod | None) -> Fault:
 
 
 def _container_fault(pod: Pod, why: str) -> Fault:
-    """`why` where Kubernetes does not know better."""
+    """Build the fault for a restarted trainer container. Its termination message takes precedence over the given detail."""
     why = pod.exit_message or why
     kind = FailureKind.OTHER
     if pod.oom_killed:
         kind = FailureKind.OUT_OF_MEMORY
         why += "; raise limits.memory of the trainer container in spec.podTemplate"
-    message = f"the container ({pod.place}) was restarted and its ranks are gone: {why}"
+    message = f"the container ({pod.place}) restarted and lost its ranks: {why}"
     return Fault(
         reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent", kind=kind
     )
 
 
 def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
-    """`steps` is the number after which the built-in trainer is done; 0 for a script, whose exit code is its word."""
+    """Return the faults in one agent report. Exit code 0 before `steps` is a fault; pass 0 steps for a custom script."""
     where = pod.place
     if report.attempt < attempt:
-        # A released attempt was reported by every agent; one that fell behind it lost its ranks and its memory of them.
-        message = f"the agent ({where}) started anew and its ranks are gone"
+        # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its state.
+        message = f"the agent ({where}) restarted and lost its ranks"
         return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, message=message, fingerprint="agent")]
     if report.attempt > attempt:
         return []
@@ -261,7 +261,7 @@ def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int)
             )
         ]
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
-        message = f"ranks ended without an exit code ({where})"
+        message = f"ranks terminated without an exit code ({where})"
         faults = [
             Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, message=message, fingerprint="no exit code")
         ]
@@ -279,11 +279,11 @@ def _rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, where: str
     if code < 0:
         reason, verb = Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
     elif code == STOPPED_EXIT_CODE:
-        reason, verb = Reason.RANK_STOPPED, "stopped as asked by a signal"
+        reason, verb = Reason.RANK_STOPPED, "was stopped by a termination signal"
     elif code == 0:
-        reason, verb = Reason.RANK_STOPPED, "ended before its last step"
+        reason, verb = Reason.RANK_STOPPED, "exited early"
     else:
-        reason, verb = Reason.RANK_FAILED, f"ended with exit code {code}"
+        reason, verb = Reason.RANK_FAILED, f"exited with code {code}"
     after = f" after step {rank.step}" if steps or rank.step else ""
     cause = f": {failure.cause}" if failure is not None and mine and failure.cause else ""
     return Fault(

@@ -1,11 +1,11 @@
-"""Which rank holds the others up, named from where they all stand. Pure; called by the planner.
+"""These pure functions find the rank that causes a hang, from the stack traces and collective records of all ranks.
 
-In a job of collectives one rank that does not come holds up all others, who wait for it inside one. So the one that does
-not wait is the one that the others wait for. Where all wait, they may wait for different things: then it is the few, or
-those who have come least far. Where all wait in one place nobody is named: what holds them is not in their stacks.
+A rank that does not enter a collective blocks all others, so the suspect is the rank that is not waiting. If all ranks
+wait in different collectives, the suspect is in the minority or has made the least progress. If all wait in the same
+collective, there is no suspect.
 
-Where torch's records of collectives came from every rank they are asked first: a call that a rank has not reached is a fact, and
-on GPUs, for which calls are made ahead, ranks wait far from the collective that holds them up.
+PyTorch flight recorder data takes precedence if every rank provides it. GPU collectives are asynchronous, so a stack trace
+can point far from the collective that blocks the rank.
 """
 
 from collections import Counter
@@ -15,31 +15,31 @@ from dataclasses import dataclass
 from ciuic_api.wire.messages import Collective, Stack
 
 INNERMOST = 4
-"""Frames in which a wait for other ranks shows."""
+"""This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
 COLLECTIVES = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo")
 WAITS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
 ON_HOST = "gloo:"
-"""Collectives in which a rank itself waits."""
+"""Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
 BROUGHT = "ciuic_trainer/train/data/remote_files.py"
-"""Where a rank waits for a file in S3, which the agent of its pod brings."""
+"""A stack frame in this module means that the rank is waiting for its agent to download a file from S3."""
 MEETING = "ciuic_trainer/train/base/device.py", "join_process_group"
-"""Where ranks of the built-in trainer wait for each other before the first collective."""
+"""Ranks of the built-in trainer wait for the rendezvous in this file and function."""
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 
 
 @dataclass(frozen=True, kw_only=True)
 class Culprit:
-    """A second signal beside the standstill; `rank` is None when ranks contradict each other and none stands out."""
+    """A suspect rank confirms that a stall is a hang. `rank` is None if collectives mismatch but no single rank is to blame."""
 
     rank: int | None
     why: str
     place: str
-    """Where it stands, without line numbers: equal for equal hangs."""
+    """The code location of the hang omits line numbers, so that repeats of the same hang compare equal."""
 
 
 def named(stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Culprit | None:
-    """`places`: (step, micro-step) by rank. None: the stacks say nothing against anybody."""
+    """Return the rank that most likely blocks the others, or None. `positions` maps each rank to its (step, micro-step)."""
     stopped = [stack for stack in stacks if _is_stopped(stack)]
     if stopped:
         return Culprit(rank=stopped[0].rank, why="its process is stopped by a signal", place="stopped")
@@ -49,17 +49,19 @@ def named(stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Cul
     absent = [stack for stack in read if not waits_for_others(stack) and stack.frames[0] not in lines]
     held = [stack for stack in stacks if not stack.frames and stack.process_state == "D"]
     if waiting and held:
-        return Culprit(rank=held[0].rank, why="the kernel holds it, and it can not be read", place="kernel")
+        return Culprit(rank=held[0].rank, why="it is blocked in the kernel and its stack is unreadable", place="kernel")
     if all(stack.collectives for stack in stacks):
         groups = sorted({call.group for stack in stacks for call in stack.collectives})
         meetings = [meeting for group in groups if (meeting := _meeting(stacks, group)) is not None]
         if found := _by_records(meetings, stacks, places):
             return found
         if any(meeting.missing for meeting in meetings):
-            return None  # who is missed in one group waits in a call that all of another have made
+            return (
+                None  # The missing rank is itself blocked in a collective that all ranks of another group have entered.
+            )
     if waiting and absent:
         first = min(absent, key=lambda stack: (places.get(stack.rank, (0, 0)), stack.rank))
-        return _at(first, "it is not in the collective that the others wait in")
+        return _at(first, "it has not entered the collective that the other ranks are waiting in")
     if len(waiting) > 1:
         return _contradiction(waiting, places)
     return None
@@ -68,19 +70,17 @@ def named(stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Cul
 def _by_records(
     meetings: Sequence["_Meeting"], stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]
 ) -> Culprit | None:
-    """None: some call that is not over all have made, and what is held up beside it waits for that."""
+    """Find the suspect rank from flight recorder data. Return None if all ranks have entered the blocking collective."""
     missing = [(stack, meeting) for meeting in meetings for stack in meeting.missing]
     waiting = {rank for meeting in meetings for rank in meeting.waiting}
     for stack, meeting in missing:
-        if stack.rank not in waiting:  # who waits in another process group waits for the same rank
-            return _at(stack, f"it has not reached {meeting.call}, in which the others wait")
+        if stack.rank not in waiting:  # A rank that waits in another process group is blocked, not the cause.
+            return _at(stack, f"it has not reached {meeting.call}, where the other ranks are waiting")
     for meeting in meetings:
         if len(meeting.made) > 1:
             (most, many), (other, few), *_ = meeting.made.items()
             if len(many) > len(few):
-                return _at(
-                    few[0], f"it has called {other} as collective {meeting.number}, where most have called {most}"
-                )
+                return _at(few[0], f"it called {other} as collective {meeting.number}, but most ranks called {most}")
             return _contradiction(stacks, places)
     if not missing or any(meeting.is_complete for meeting in meetings):
         return None
@@ -90,31 +90,31 @@ def _by_records(
 def _in_a_circle(
     meetings: Sequence["_Meeting"], stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]
 ) -> Culprit:
-    """Whoever is missed in one process group waits in another."""
+    """Find the suspect rank in a deadlock where each rank that one process group waits for is blocked in another group."""
     most, second, *_ = sorted(meetings, key=lambda meeting: -len(meeting.waiting))
     if len(most.waiting) > len(second.waiting):
         odd = most.missing[0]
         its = next(meeting for meeting in meetings if odd.rank in meeting.waiting)
-        return _at(odd, f"it waits in {its.call}, and most in {most.call} of another process group")
+        return _at(odd, f"it is waiting in {its.call}, but most ranks are in {most.call} of another process group")
     nobody = Culprit(rank=None, why="ranks wait for each other in different process groups", place="mismatch")
     return _contradiction(stacks, places) or nobody
 
 
 @dataclass(frozen=True)
 class _Meeting:
-    """The call of a process group in which ranks wait for others."""
+    """This describes the unfinished collective that blocks the ranks of one process group."""
 
     number: int
     made: Mapping[str, Sequence[Stack]]
-    """Who has made it, by operation, the commonest first."""
+    """The ranks that entered the collective are grouped by the operation they called, most common first."""
     missing: Sequence[Stack]
-    """Who has not come that far."""
+    """These ranks have not reached the collective."""
     waiting: Sequence[int]
-    """Ranks for which it is not over."""
+    """These ranks have entered the collective but not completed it."""
 
     @property
     def is_complete(self) -> bool:
-        """All are there, and it goes no further for another reason."""
+        """Return whether all ranks entered the collective with the same operation, so none of them is blocking it."""
         return not self.missing and len(self.made) == 1
 
     @property
@@ -123,7 +123,7 @@ class _Meeting:
 
 
 def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
-    """The first call that is not over and that somebody has not made, or not alike; or that is over for nobody."""
+    """Return a process group's first unfinished collective that has missing ranks, is mismatched or blocks all ranks."""
     calls = [(stack, call) for stack in stacks for call in stack.collectives if call.group == group]
     newest = {stack.rank: (stack, call.number) for stack, call in calls}
     first_open = {stack.rank: (stack, call) for stack, call in reversed(calls) if not call.completed}
@@ -136,7 +136,7 @@ def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
                 made.setdefault(call.operation, []).append(stack)
         missing = [stack for stack, last in newest.values() if last < number]
         all_made_it = [len(alike) for alike in made.values()] == [len(newest)]
-        # What holds up such a call, all that come after it wait for: some ranks have made more of them.
+        # Some ranks may have enqueued later collectives, but those all wait for this one.
         holds_up = all_made_it and not any(call.completed for _, call in calls if call.number >= number)
         if holds_up or missing or len(made) > 1:
             waiting = [stack.rank for stack, call in calls if call.number == number and not call.completed]
@@ -145,7 +145,7 @@ def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
 
 
 def _left_behind(waits: Sequence[tuple[Stack, Collective]]) -> _Meeting | None:
-    """All wait, and not in the same call: devices get theirs ahead of time. None where more than one is behind."""
+    """Return the collective that waits for a single lagging rank, or None if several ranks are equally far behind."""
     (late, last), (_, call), *_ = ordered = sorted(waits, key=lambda wait: wait[1].number)
     if last.number == call.number:
         return None
@@ -154,7 +154,7 @@ def _left_behind(waits: Sequence[tuple[Stack, Collective]]) -> _Meeting | None:
 
 
 def _contradiction(waiting: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Culprit | None:
-    """All wait, but not all for the same. Where the calls were made for devices, frames and steps say nothing of it."""
+    """Find the suspect when all ranks wait but in different calls or steps. Return None for asynchronous GPU collectives."""
     if any(map(_waits_on_device, waiting)):
         return None
     callers = Counter(caller(stack) for stack in waiting)
@@ -162,7 +162,7 @@ def _contradiction(waiting: Sequence[Stack], places: Mapping[int, tuple[int, int
         (most, count), (_, second) = callers.most_common(2)
         if count > second:
             few = next(stack for stack in waiting if caller(stack) != most)
-            return _at(few, "it is in another collective than most")
+            return _at(few, "it is in a different collective than most ranks")
     behind = min(places.get(stack.rank, (0, 0)) for stack in waiting)
     late = [stack for stack in waiting if places.get(stack.rank, (0, 0)) == behind]
     if len(late) < len(waiting):
@@ -175,12 +175,12 @@ def _contradiction(waiting: Sequence[Stack], places: Mapping[int, tuple[int, int
 def _at(stack: Stack, why: str) -> Culprit:
     if not stack.frames:
         return Culprit(rank=stack.rank, why=why, place="unread")
-    kernel = ", asleep in the kernel" if stack.process_state == "D" else ""
+    kernel = ", blocked in the kernel" if stack.process_state == "D" else ""
     return Culprit(rank=stack.rank, why=f"{why}: {stack.frames[0]}{kernel}", place=_without_line(stack.frames[0]))
 
 
 def wait_for_storage(stacks: Sequence[Stack]) -> list[int]:
-    """Ranks that wait for a file, where all others wait for them; else none."""
+    """Return the ranks that wait for an S3 download if all other ranks wait for them, otherwise an empty list."""
     if any(map(_is_stopped, stacks)):
         return []
     if not all(_waits_for_file(one) or waits_for_others(one) or _waits_on_device(one) for one in stacks):
@@ -197,7 +197,7 @@ def _is_stopped(stack: Stack) -> bool:
 
 
 def _waits_on_device(stack: Stack) -> bool:
-    """It has made a call that is not over, and goes on until it wants a result: its frames say nothing of it."""
+    """Return whether the rank has an unfinished GPU collective, which is asynchronous and not visible in its stack trace."""
     return any(not call.completed and not call.group.startswith(ON_HOST) for call in stack.collectives)
 
 
@@ -206,7 +206,7 @@ def waits_for_others(stack: Stack) -> bool:
 
 
 def caller(stack: Stack) -> tuple[str, ...]:
-    """Who called the collective: the frames outside of the machinery."""
+    """Return the stack frames that called the collective, excluding frames of communication libraries."""
     return tuple(frame for frame in stack.frames if not _is_wait(frame))[:CALLER_FRAMES]
 
 

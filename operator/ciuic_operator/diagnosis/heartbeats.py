@@ -1,8 +1,8 @@
-"""Which pods are lost: the operator does not hear them, and no living neighbour does. And which the operator hears, but not
-those beside them. Pure; used by the planner.
+"""These pure functions detect lost pods and network partitions from heartbeats.
 
-Silence towards the operator alone says nothing: the network between the two may be at fault, or the operator itself. So
-does the silence of most pods at once, and every silence shortly after the operator's start.
+A pod is lost if neither the operator nor its peers can reach it. Pods are partitioned if they reach the operator but not
+each other. Missing heartbeats at the operator alone prove nothing, because the operator or its network may be at fault.
+For the same reason, they are ignored if most pods are affected or if the operator has just started.
 """
 
 import math
@@ -13,33 +13,35 @@ from ciuic_operator.core.model import RECONNECT_SECONDS, Agent, Pod, World
 
 LOST_SECONDS = 10.0
 SILENT_SECONDS = 6.0
-"""After so long a pod is blamed for ranks that fail or stand still beside it: neighbours may count a second too much."""
+"""A pod that has been unreachable for this long is blamed when other ranks fail or stall. Peers may overcount by 1 s."""
 EARLIER_SECONDS = 60.0
-"""What ends a pod ends its answers to all at about the same time. Where it does not, Kubernetes knows of a lost node by then."""
+"""If a peer lost contact with a pod this much earlier than the operator did, the cause is their link, not a pod failure."""
 UNREACHABLE_SECONDS = 60.0
 BACK_SECONDS = 30.0
 STARTING_SECONDS = 600.0
-"""An agent that was never heard may still be starting, from an image that comes over the network piece by piece."""
+"""An agent has this long to connect for the first time, because a lazily pulled image can make its startup slow."""
 
 
 @dataclass(frozen=True)
 class Lost:
     pod: Pod
     seconds: float
-    """Since anybody heard it."""
+    """Neither the operator nor a peer has reached the pod for this many seconds."""
 
 
 @dataclass(frozen=True)
 class Cut:
     slots: tuple[int, int]
-    """Two that do not reach each other, though the operator hears both."""
+    """The pods in these two slots cannot reach each other, although both reach the operator."""
     alone: int | None
-    """The slot that reaches neither of those beside it; None where no single one stands out."""
+    """The pod in this slot reaches neither of its peers. It is None unless exactly one pod is isolated."""
 
 
 def distances(nodes: int) -> tuple[int, ...]:
-    """From a slot to those that ping it and that it pings: the next and the one before, as far as there are others."""
-    return (1, -1) if nodes > 2 else (1,) if nodes == 2 else ()
+    """Return the slot offsets of a pod's heartbeat peers: the next and the previous pod in the ring, if they exist."""
+    if nodes > 2:
+        return (1, -1)
+    return (1,) if nodes == 2 else ()
 
 
 def ring(slot: int, nodes: int) -> tuple[int, ...]:
@@ -47,7 +49,7 @@ def ring(slot: int, nodes: int) -> tuple[int, ...]:
 
 
 def lost_pods(world: World, seconds: float = LOST_SECONDS) -> tuple[Lost, ...]:
-    """Heard by nobody for so long. None where the job wants nothing done about ranks that may live."""
+    """Return the pods that neither the operator nor a peer has reached for `seconds`, if the job restarts on lost pods."""
     if not world.job.ends_living_ranks(Detector.LOST_POD):
         return ()
     if world.hub_started_seconds_ago < RECONNECT_SECONDS:
@@ -55,28 +57,29 @@ def lost_pods(world: World, seconds: float = LOST_SECONDS) -> tuple[Lost, ...]:
     silent = [world.current[slot] for slot in sorted(world.unheard.keys() | world.silent.keys())]
     if not silent:
         return ()
-    # Pods that fall silent together are not heard for the last time in the same moment, nor again when they come back:
-    # each counts at once, and until it has been heard for a while.
+    # In a shared outage, pods disconnect and reconnect at slightly different times. Count each pod as affected from its
+    # first missed heartbeat until its connection is stable again.
     if 2 * sum(not _is_steady(world.heard.get(slot)) for slot in world.current) > world.job.spec.nodes:
         return ()
-    # Of a container that waits for its restart Kubernetes knows; its pod is well, and holds copies in memory.
+    # A pod whose container is waiting to restart is not lost, and it still holds its snapshots.
     running = [pod for pod in silent if pod.phase == "Running" and not pod.waiting_reason and pod.exit_code is None]
-    return tuple(found for pod in running if (found := _judged(world, pod)).seconds >= seconds)
+    outages = (_judged(world, pod) for pod in running)
+    return tuple(outage for outage in outages if outage.seconds >= seconds)
 
 
 def _runs_seconds(world: World, pod: Pod) -> float:
-    """Since the start of its container: nobody could hear it before that."""
+    """Return the seconds since the trainer container started, or infinity if its start time is unknown."""
     return (world.now - pod.running_since).total_seconds() if pod.running_since is not None else math.inf
 
 
 def seconds_to_silence(world: World) -> float:
-    """Until the next agent may have been silent for long enough; what neighbours say of it wakes the job by itself."""
+    """Return the seconds until the next unresponsive agent reaches its heartbeat timeout, or infinity if there is none."""
     left = (LOST_SECONDS - agent.heard_seconds_ago for agent in world.silent.values())
     return min((seconds for seconds in left if seconds > 0), default=math.inf)
 
 
 def unheard_seconds(world: World, pod: Pod) -> float:
-    """For how long the operator has not heard the agent of a pod that runs."""
+    """Return how many seconds a running pod's agent has been out of contact with the operator, or 0 if it is connected."""
     agent = world.agents.get(pod.uid)
     if pod.running_since is None or (agent is not None and agent.connected):
         return 0.0
@@ -85,16 +88,17 @@ def unheard_seconds(world: World, pod: Pod) -> float:
 
 
 def unheard_pods(world: World) -> list[Pod]:
-    """Those that run, and that the operator has not heard for a minute, whoever is to blame. Nobody sees whether they train."""
-    silent = [pod for pod in world.unheard.values() if pod.hub == world.hub]  # others are told of by themselves
+    """Return the running pods that have sent no heartbeat to the operator for a minute, regardless of the cause."""
+    # Pods that belong to another operator installation have their own condition.
+    silent = [pod for pod in world.unheard.values() if pod.hub == world.hub]
     silent += [world.current[slot] for slot in world.silent]
     return [pod for pod in silent if unheard_seconds(world, pod) >= UNREACHABLE_SECONDS]
 
 
 def unreachable_pods(world: World) -> tuple[Pod, ...]:
-    """Those that run, and have not reached the operator for a minute, which hears most others. Their neighbours may hear them."""
+    """Return the running pods that have not reached the operator for a minute although at least half of the pods do."""
     silent = [world.current[slot] for slot in (*world.unheard, *world.silent)]
-    # After a cut between all pods and the operator some are heard again before the others.
+    # After an outage that affected all pods, some reconnect earlier than others.
     if not silent or 2 * sum(map(_is_back, world.heard.values())) < world.job.spec.nodes:
         return ()
     return tuple(
@@ -105,15 +109,17 @@ def unreachable_pods(world: World) -> tuple[Pod, ...]:
 
 
 def cut(world: World, since_seconds: float, limit_seconds: float) -> Cut | None:
-    """Asked when no rank has moved for `since_seconds`. Only a silence that began at about that time explains it: a later one
-    does not, and where an older one is, the way is closed to agents and not to ranks. Ranks may have worked for a while after
-    they moved for the last time, a quarter of their limit mostly."""
+    """Return the network partition that explains a stall of `since_seconds`, or None.
+
+    The partition must have begun at about the same time as the stall. A much older one evidently blocks only agent traffic.
+    It may begin slightly later, because ranks keep computing after their last progress, typically for a quarter of the timeout.
+    """
     least = max(SILENT_SECONDS, since_seconds - max(LOST_SECONDS, limit_seconds / 4))
     return apart(world, least, since_seconds + limit_seconds)
 
 
 def apart(world: World, least_seconds: float, most_seconds: float = math.inf) -> Cut | None:
-    """Who has not reached whom for so long."""
+    """Return a network partition between pods whose duration is within the given range of seconds, or None."""
     fresh = {slot: agent.report for slot, agent in world.heard.items() if agent.fresh}
     if not any(seen.unreachable_seconds >= least_seconds for report in fresh.values() for seen in report.peers):
         return None
@@ -136,7 +142,7 @@ def _is_fresh(agent: Agent | None) -> bool:
 
 
 def _is_back(agent: Agent) -> bool:
-    """For as long as all others may need for it."""
+    """Return whether the agent has been connected for long enough that all other agents could have reconnected too."""
     return agent.fresh and agent.steady_seconds >= BACK_SECONDS
 
 
@@ -145,19 +151,19 @@ def _is_steady(agent: Agent | None) -> bool:
 
 
 def _judged(world: World, pod: Pod) -> Lost:
-    """By all neighbours that live. Where there is none, or one can not know, nobody does."""
+    """Measure how long a pod has been unreachable for the operator and all live peers. It is 0 unless the peers confirm it."""
     agent = world.heard.get(pod.slot)
     unheard = math.inf if agent is None else agent.heard_seconds_ago
     told = _told(world, pod)
     silent = [one for slot in ring(pod.slot, world.job.spec.nodes) if (one := world.current.get(slot)) is not None]
     silent = [one for one in silent if not _is_fresh(world.heard.get(one.slot))]
     if not told or any(min(_told(world, one), default=math.inf) < LOST_SECONDS for one in silent):
-        return Lost(pod, 0.0)  # a neighbour lives, as others hear, and has not told the operator yet
+        return Lost(pod, 0.0)  # No peer has reported, or a peer that is known to be alive has not reported yet.
     return Lost(pod, min(unheard, _runs_seconds(world, pod), *told))
 
 
 def _told(world: World, pod: Pod) -> list[float]:
-    """For how long it has been silent, as those of its neighbours say that the operator hears."""
+    """Return how many seconds the pod has been unreachable according to each peer that is connected to the operator."""
     beside = (world.heard.get(slot) for slot in ring(pod.slot, world.job.spec.nodes))
     agent = world.heard.get(pod.slot)
     unheard = world.hub_started_seconds_ago if agent is None else agent.heard_seconds_ago
@@ -165,8 +171,10 @@ def _told(world: World, pod: Pod) -> list[float]:
 
 
 def _silence(neighbour: Agent, pod: Pod, most: float) -> float:
-    """As the neighbour says. It can not know when it was never told where to find the pod, nor shortly after it was cut off
-    itself, nor where it has not reached the pod for longer than `most`: the way between them is closed."""
+    """Return how many seconds a peer has been unable to reach the pod, or 0 if its observation is unreliable.
+
+    It is unreliable if the peer lacks the pod's address, has only just reconnected, or lost contact more than `max_seconds` ago.
+    """
     if not _is_steady(neighbour):
         return 0.0
     seen = (one for one in neighbour.report.peers if one.incarnation == pod.incarnation)

@@ -1,6 +1,6 @@
-"""What the lines of the ranks say against the job's log rules. Pure; the planner decides what follows from it.
+"""These pure functions evaluate a job's log rules against the log lines that agents report.
 
-A line is an agent's own report. That none came is known only of fresh reports of every slot.
+One report proves that a line was printed. Proving that an expected line is missing requires recent reports from all pods.
 """
 
 from collections.abc import Iterator
@@ -13,10 +13,12 @@ from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Rep
 from ciuic_operator.core.model import Job, World
 
 SETTLED_SECONDS = 20.0
-"""A shipped rule counts when the rank has stood still for so long since its line."""
+"""A built-in log rule triggers only if the rank has stalled for this many seconds after printing the matching line."""
 WITH_LINE_SECONDS = 30.0
-"""A standstill that began so soon after the line began with it. More than the above: something may be printed just as stacks are
-collected, and the standstill then counts anew."""
+"""A stall that begins within this many seconds of a log line is attributed to that line.
+
+The window exceeds the minimum stall time because collecting stack traces can produce output, which resets the stall timer.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,12 +32,12 @@ class Finding:
 
     @property
     def key(self) -> str:
-        """The identifier of this finding in the LogRuleTriggered condition."""
+        """Return the identifier of this finding in the LogRuleTriggered condition."""
         return self.rule.name if self.rank is None else f"{self.rule.name}/{self.rank}"
 
 
 def followed(job: Job) -> tuple[LogRule, ...]:
-    """The job's own, and the shipped ones whose names it does not take."""
+    """Return the job's valid log rules, followed by the built-in rules that they do not override by name."""
     if not job.watchdog:
         return ()
     own = tuple(rule for rule in job.watching.log_rules if rule.pattern_error is None)
@@ -43,14 +45,14 @@ def followed(job: Job) -> tuple[LogRule, ...]:
 
 
 def acts(job: Job, finding: Finding) -> bool:
-    """Whether something is done about it; else it is only told."""
+    """Return whether a triggered log rule restarts or fails the job instead of only producing a warning."""
     if finding.rule.action is LogAction.RESTART:
         return job.watching.mode is WatchdogMode.RESTART
     return finding.rule.action is LogAction.FAIL
 
 
 def said(world: World) -> Iterator[Finding]:
-    """Lines that are faults: of each rule the one that the job's condition names, or else the oldest."""
+    """Yield one matching log line per rule: the one already reported in the job's condition, or else the oldest."""
     reports = _reports(world, AgentState.RUNNING, AgentState.EXITED)
     reported = next(
         (one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE_TRIGGERED), ()
@@ -61,7 +63,7 @@ def said(world: World) -> Iterator[Finding]:
         found = [
             Finding(
                 rule=rule,
-                message=f"rank {seen.rank} ({world.current[slot].place}) printed what log rule {rule.name} looks for: {seen.line}",
+                message=f"rank {seen.rank} ({world.current[slot].place}) triggered log rule {rule.name}: {seen.line}",
                 slot=slot,
                 rank=seen.rank,
                 kind=seen.kind,
@@ -74,12 +76,12 @@ def said(world: World) -> Iterator[Finding]:
             if rule not in BUILTIN_RULES or _stands_still(world, report, seen)
         ]
         if found:
-            # Ranks print the same line at the same moment: which of them was first differs from report to report.
+            # Ranks often print the same line together, so which one appears oldest can change between reports.
             yield max(found, key=lambda one: (one.key in reported, one.seconds_ago))
 
 
 def unsaid(world: World) -> Iterator[Finding]:
-    """Lines that were to come and did not."""
+    """Yield a finding for each log rule whose expected line was not printed in time."""
     reports = _reports(world, AgentState.RUNNING)
     if len(reports) < world.job.spec.nodes:
         return
@@ -93,25 +95,25 @@ def unsaid(world: World) -> Iterator[Finding]:
         watched = min(one.watched_seconds for one in seen)
         if newest is None and rule.expect_within_seconds is not None and watched > rule.expect_within_seconds:
             message = (
-                f"no rank has printed what log rule {rule.name} looks for within {rule.expect_within_seconds} s"
-                " (expectWithinSeconds) of its start"
+                f"no rank printed a line matching log rule {rule.name} within {rule.expect_within_seconds} s"
+                " (expectWithinSeconds) of starting"
             )
             yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=watched)
         if newest is not None and rule.recur_every_seconds is not None and newest > rule.recur_every_seconds:
             message = (
-                f"for more than {rule.recur_every_seconds} s (recurEverySeconds) no rank has printed what log rule"
-                f" {rule.name} looks for"
+                f"no rank printed a line matching log rule {rule.name} for more than {rule.recur_every_seconds} s"
+                " (recurEverySeconds)"
             )
             yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=newest)
 
 
 def _is_of(rule: LogRule, seen: LogObservation) -> bool:
-    """As it is now: its agent may not have heard of a change yet. One of an older version does not say what it looks for."""
+    """Return whether an agent's log observation used the rule's current pattern. Older agents do not report the pattern."""
     return seen.name == rule.name and seen.pattern in ("", rule.pattern)
 
 
 def _reports(world: World, *states: AgentState) -> dict[int, Report]:
-    """By slot, of ranks of this attempt."""
+    """Return the current attempt's reports that have log observations and one of the given agent states, keyed by slot."""
     status = world.job.status
     if not status.ranks_started:
         return {}
@@ -123,8 +125,10 @@ def _reports(world: World, *states: AgentState) -> dict[int, Report]:
 
 
 def _stands_still(world: World, report: Report, seen: LogObservation) -> bool:
-    """Of the rank that printed the line, and since then: who went on after it stands still for another reason. One that does not
-    tell whether it moves may print seldom, or only this: it stands still when the whole job fell silent with the line."""
+    """Return whether a rank has been stalled since it printed the matching log line.
+
+    A rank that does not report progress may log rarely, so it counts as stalled only if all ranks stopped logging then.
+    """
     rank = next((one for one in report.ranks if one.rank == seen.rank and one.exit_code is None), None)
     if rank is None or seen.first_seconds_ago < SETTLED_SECONDS:
         return False

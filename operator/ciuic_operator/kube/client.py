@@ -1,7 +1,7 @@
-"""Every call of the operator to the API server, and the rights they need. Used by the parts that do I/O.
+"""This module defines the operator's Kubernetes API calls and the RBAC rules that they require.
 
-Reads are free; writes ask first whether this process still holds the Lease. A test compares RULES with the calls made
-here, another with the chart's roles.
+Each write first checks that this process still holds the leader Lease. Tests compare RULES with the calls in this module
+and with the chart's roles.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
@@ -22,7 +22,7 @@ from .transport import CALL_SECONDS, Query, Transport
 JsonObject = dict[str, Any]
 PAGE = 500
 WATCH_SECONDS = 290
-"""The server ends a watch after this long; it is then taken up again where it ended."""
+"""The API server closes a watch after this many seconds. The client then resumes from the last resourceVersion."""
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
 
@@ -52,15 +52,15 @@ LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
 @dataclass(frozen=True, kw_only=True)
 class Rule:
-    """One line of a role, as the chart has to grant it."""
+    """The chart must grant this RBAC rule to the operator."""
 
     group: str
     resource: str
     verbs: tuple[str, ...]
     scope: Literal["cluster", "release", "lease"] = "cluster"
-    """cluster: a ClusterRole; release: a Role in the release's namespace; lease: a Role in the Lease's namespace."""
+    """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
     names: tuple[str, ...] = ()
-    """resourceNames; `<hub CA secret>` stands for the secret's name, which the chart chooses."""
+    """The rule is limited to these resourceNames. `<hub CA secret>` is a placeholder for the Secret name that the chart sets."""
 
 
 RULES = (
@@ -72,7 +72,7 @@ RULES = (
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
     Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
     Rule(group=WEBHOOKS.group, resource=WEBHOOKS.plural, verbs=("get", "patch"), names=(LABEL_WEBHOOK_NAME,)),
-    # A create cannot be limited by name: the name is not known when the right is checked.
+    # RBAC cannot restrict create by name, because the name is not known at authorization time.
     Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
     Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
     Rule(group="", resource="secrets", verbs=("create",), scope="release"),
@@ -81,7 +81,7 @@ RULES = (
 
 
 class Calls(Protocol):
-    """What of Transport is needed here."""
+    """The Kubernetes client needs this subset of the HTTP transport."""
 
     async def call(
         self,
@@ -107,11 +107,11 @@ class ListMeta(msgspec.Struct, frozen=True, rename="camel"):
 class Page(msgspec.Struct, frozen=True):
     metadata: ListMeta
     items: tuple[msgspec.Raw, ...] | None = None
-    """The server writes null for an empty list."""
+    """The API server returns null instead of an empty list of items."""
 
 
 class JobKey(msgspec.Struct, frozen=True, rename="camel"):
-    """What a metadata list tells of one job."""
+    """A metadata-only list returns these identifying fields for each job."""
 
     namespace: str
     name: str
@@ -129,10 +129,10 @@ class _JobPage(msgspec.Struct, frozen=True):
 
 
 class PodEvent(msgspec.Struct, frozen=True, rename="camel"):
-    """What the kubelet or another part of the cluster did for a pod, or could not do."""
+    """These are the fields that the operator reads from a Kubernetes event about a pod."""
 
     type: str = "Normal"
-    """Or Warning."""
+    """The event type is Normal or Warning."""
     reason: str = ""
     message: str = ""
     last_timestamp: datetime | None = None
@@ -157,7 +157,7 @@ class _ReviewUser(msgspec.Struct, frozen=True):
 
 
 ADMISSION_SECONDS = 35.0
-"""A webhook may take 30 s."""
+"""The timeout for creating a pod allows for an admission webhook, which may take up to 30 s."""
 
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 _decode_page = msgspec.json.Decoder(Page).decode
@@ -171,8 +171,7 @@ class Kube:
         self._transport = transport
         self._may_write = may_write
         self._write_seconds = write_seconds
-        """Writes are given up after this long: none may be under way when a successor takes the Lease.
-        `create_pod` says why one may."""
+        """Writes other than pod creation time out after this long, so that none is in flight when a new leader takes over."""
 
     async def _write(
         self,
@@ -195,7 +194,7 @@ class Kube:
 
     def _allow(self) -> None:
         if not self._may_write():
-            raise LeaseLost("the Lease is not held: nothing is written")
+            raise LeaseLost("cannot write to the API server without holding the leader Lease")
 
     # ---- jobs
 
@@ -203,7 +202,7 @@ class Kube:
         return _decode_object(await self._transport.call("GET", JOBS.path(namespace, name)))
 
     async def list_job_keys(self) -> tuple[int, tuple[JobKey, ...]]:
-        """The list's version and all jobs as they are now, without their bodies."""
+        """List the metadata of all jobs. Return the list's resourceVersion and the identity of each job."""
         keys: list[JobKey] = []
         query = [("limit", str(PAGE))]
         while True:
@@ -214,8 +213,8 @@ class Kube:
             query = [("limit", str(PAGE)), ("continue", page.metadata.next_page)]
 
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject:
-        """Replaces the status; Conflict when the object is not the one with this resourceVersion any more."""
-        # A merge patch would leave what is absent from the new status; naming the version makes it a precondition.
+        """Replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
+        # A merge patch would keep removed fields. Including the resourceVersion makes it a precondition.
         patch: list[JsonObject] = [
             {"op": "replace", "path": "/metadata/resourceVersion", "value": version},
             {"op": "add", "path": "/status", "value": status},
@@ -229,7 +228,7 @@ class Kube:
     # ---- pods and nodes
 
     async def pages(self, resource: Resource) -> AsyncIterator[Page]:
-        """All objects of a kind in pages; Gone when the list got too old on the way."""
+        """List all objects of a resource page by page. Raises Gone if the continue token expires."""
         query = [("limit", str(PAGE)), *_selector(resource)]
         while True:
             page = _decode_page(await self._transport.call("GET", resource.path(), query, seconds=60.0))
@@ -252,16 +251,17 @@ class Kube:
         return pod_record(await self._transport.call("GET", PODS.path(namespace, name)))
 
     async def is_pod_gone(self, namespace: str, name: str, uid: str) -> bool:
-        """Also where another one has its name."""
+        """Return whether the pod with this UID was deleted, even if a new pod has the same name."""
         try:
             return (await self.get_pod(namespace, name)).uid != uid
         except NotFound:
             return True
 
     async def create_pod(self, namespace: str, body: JsonObject, patient: bool) -> PodRecord:
-        """Patient: for as long as admission webhooks may take. The server gives up what nobody waits for.
+        """Create a pod. With `wait_for_admission`, the timeout is long enough for slow admission webhooks.
 
-        A successor may hold the Lease by then. It has made a pod with a higher number, and this one is the surplus.
+        The request may then outlast this process's leadership. That is safe: the new leader creates a pod with a higher
+        incarnation and deletes this one.
         """
         seconds = ADMISSION_SECONDS if patient else None
         # By default the API server drops fields that its version does not know.
@@ -269,7 +269,7 @@ class Kube:
         return pod_record(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
-        """Changes labels that the pod has; Invalid when the name belongs to another pod by now."""
+        """Update existing labels of a pod. Raises Invalid if the pod with this name has a different UID."""
         patch: list[JsonObject] = [{"op": "test", "path": "/metadata/uid", "value": uid}]
         patch += [
             {"op": "replace", "path": f"/metadata/labels/{label.replace('/', '~1')}", "value": value}
@@ -279,18 +279,18 @@ class Kube:
         return pod_record(await self._write("PATCH", path, patch, content_type=kind))
 
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
-        """Conflict when the name belongs to another pod by now."""
+        """Delete a pod. Raises Conflict if the pod with this name has a different UID."""
         options = _delete_options(uid)
         if grace_seconds is not None:
             options["gracePeriodSeconds"] = grace_seconds
         await self._write("DELETE", PODS.path(namespace, name), options)
 
     async def pod_events(self, namespace: str, uid: str) -> tuple[PodEvent, ...]:
-        """In no order."""
+        """Return the Kubernetes events of a pod in no particular order."""
         query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE))]
         return _decode_events(await self._transport.call("GET", EVENTS.path(namespace), query)).items or ()
 
-    # ---- the rest
+    # ---- other resources
 
     async def create_event(self, namespace: str, body: JsonObject) -> None:
         await self._write("POST", EVENTS.path(namespace), body)
@@ -300,14 +300,14 @@ class Kube:
         return str(body["metadata"]["uid"])
 
     async def review_token(self, token: str, audience: str) -> dict[str, tuple[str, ...]] | None:
-        """The token's extra facts, among them its pod; None when it does not hold for this audience."""
+        """Run a TokenReview. Return the user's extra fields, including the pod UID, or None if the token is invalid."""
         body = {
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenReview",
             "spec": {"token": token, "audiences": [audience]},
         }
         status = _decode_review(await self._transport.call("POST", TOKEN_REVIEWS.path(), body=body)).status
-        # A server that ignores audiences would leave the list empty: the token is then for nobody in particular.
+        # An authenticator that ignores audiences returns an empty list, which does not prove that the token is for this job.
         if not status.authenticated or audience not in status.audiences:
             return None
         return dict(status.user.extra)
@@ -333,7 +333,7 @@ class Kube:
         if patch:
             await self._write("PATCH", path, patch, content_type="application/json-patch+json")
 
-    # ---- the Lease itself, which has to be written before it is held
+    # ---- Lease calls, which do not require leadership
 
     async def get_lease(self, seconds: float) -> JsonObject | None:
         try:

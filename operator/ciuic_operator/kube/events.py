@@ -1,6 +1,6 @@
-"""Events on jobs, as `kubectl describe` shows them. Used by `execute` and `reconcile`.
+"""The event recorder writes the Kubernetes events that `kubectl describe` shows for a job.
 
-Nobody waits for them: large clusters keep them in a store of their own, which may be away, or limit their number.
+Events are written in the background, because clusters may rate-limit them or keep them in a separate etcd that can be down.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ MAX_QUEUED_PER_NAMESPACE = 2_000
 AT_ONCE = 4
 AGAIN_SECONDS = 5.0
 MESSAGE_MAX = 1024
-"""The server refuses longer ones."""
+"""The API server rejects event messages that are longer than this."""
 
 
 class Events:
@@ -43,12 +43,12 @@ class Events:
         self._clock = clock
         self._sent: OrderedDict[tuple[str, str, str], float] = OrderedDict()
         self._waiting = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(AT_ONCE)]
-        """Namespace, event, and since when. Those of one job stay in their order."""
+        """Each queue holds (namespace, event, enqueue time). A job always uses the same queue, so its events stay in order."""
         self._queued: Counter[str] = Counter()
         self._said = ""
 
     def emit(self, job: Job, reason: Reason, message: str, warning: bool) -> None:
-        """Not when the same reason and message were sent for this job within the last ten minutes."""
+        """Queue an event for a job, unless the same reason and message were emitted within the last ten minutes."""
         message = message[:MESSAGE_MAX]
         key = (job.uid, str(reason), message)
         sent = self._sent.get(key)
@@ -64,11 +64,11 @@ class Events:
             self._sent.popitem(last=False)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Write queued events to the API server until canceled."""
         await asyncio.gather(*(self._write(waiting) for waiting in self._waiting))
 
     async def written(self) -> None:
-        """All that wait are, or never will be."""
+        """Wait until every queued event has been written or dropped."""
         await asyncio.gather(*(waiting.join() for waiting in self._waiting))
 
     async def _write(self, waiting: asyncio.Queue[tuple[str, JsonObject, float]]) -> None:
@@ -82,32 +82,32 @@ class Events:
             waiting.task_done()
 
     async def _is_done(self, namespace: str, made: JsonObject) -> bool:
-        """Or never will be."""
+        """Try to write an event. Return False if it should be retried, or True if it was written or permanently rejected."""
         try:
-            # It may exist: sent by this operator before it was restarted.
+            # The operator may have written the same event before it restarted.
             with contextlib.suppress(AlreadyExists):
                 await self._create(namespace, made)
         except (Forbidden, Invalid, NotFound) as error:
-            log.debug("an event is not written: %s", error)
+            log.debug("the API server rejected an event: %s", error)
         except OperatorError as error:
             self._say(str(error))
             return False
-        except Exception:  # a mistake of ours costs this event, not the operator
-            log.exception("an event is not written")
+        except Exception:  # A bug must drop only this event, not stop the operator.
+            log.exception("cannot write a Kubernetes event")
         else:
             self._say("")
         return True
 
     def _say(self, why: str) -> None:
-        if bool(why) is not bool(self._said):
-            log.warning("events are not written, and tried again: %s", why) if why else log.info(
-                "events are written again"
-            )
+        if why and not self._said:
+            log.warning("cannot write Kubernetes events, retrying: %s", why)
+        elif self._said and not why:
+            log.info("writing Kubernetes events works again")
         self._said = why
 
 
 def event(job: Job, reason: Reason, message: str, warning: bool, now: datetime) -> JsonObject:
-    """Its name is made from what it says and the ten minutes it falls into: a restarted operator does not repeat it."""
+    """Build an Event manifest. Its name hashes its content and a ten-minute window, so a restart creates no duplicates."""
     window = int(now.timestamp() // REPEAT_SECONDS)
     digest = hashlib.sha256(f"{job.uid}/{reason}/{message}/{window}".encode()).hexdigest()[:16]
     stamp = now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

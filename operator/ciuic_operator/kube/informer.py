@@ -1,7 +1,7 @@
-"""Copies of the cluster's pods and nodes, kept current by list and watch. Built by `assembly`, read by `observe`.
+"""Informers keep local caches of the cluster's pods and nodes up to date with list and watch.
 
-A Store holds the newest known version of each object, whether it came by watch or as the answer to our own write: what
-this process has created, its next decision sees. A Watch feeds one store.
+A Store holds the latest version of each object, from the watch or from the response to a write, so the operator always
+sees its own writes. Each Watch updates one Store.
 """
 
 import asyncio
@@ -23,8 +23,7 @@ from .client import Page
 log = logging.getLogger(__name__)
 
 SILENCE_SECONDS = 70.0
-"""The server sends bookmarks each minute, but only when something has changed: a stream that is silent for longer is dead,
-or the cluster is quiet. A list tells which."""
+"""A watch that receives nothing for this long is checked with a new list, because an idle cluster may send no bookmarks."""
 BACKOFF_SECONDS = (1.0, 30.0)
 
 
@@ -40,7 +39,7 @@ Changed = Callable[[R | None, R | None], None]
 
 
 class Store(Generic[R]):
-    """Objects of one kind by UID, with secondary keys. `changed(before, after)` is called for every difference."""
+    """This cache indexes objects of one kind by UID and secondary keys, and calls `on_change(before, after)` for each change."""
 
     def __init__(self, keys: Mapping[str, Callable[[R], Hashable]], changed: Changed[R]) -> None:
         self._keys = keys
@@ -48,7 +47,7 @@ class Store(Generic[R]):
         self._by_uid: dict[str, R] = {}
         self._by_key: dict[str, dict[Hashable, dict[str, R]]] = {name: defaultdict(dict) for name in keys}
         self.version = 0
-        """How far the watch has come."""
+        """The watch has delivered all changes up to this resourceVersion."""
 
     def get(self, uid: str) -> R | None:
         return self._by_uid.get(uid)
@@ -63,17 +62,17 @@ class Store(Generic[R]):
         return len(self._by_uid)
 
     def seen(self, record: R) -> None:
-        """From the watch."""
+        """Cache an object from a watch event and advance the cache's resourceVersion."""
         self.version = max(self.version, record.version)
         self._put(record)
 
     def learn(self, record: R) -> None:
-        """From the answer to a call of our own. What the watch has already seen come and go stays gone."""
+        """Cache an object from an API response, unless the watch has already reported its deletion."""
         if record.uid in self._by_uid or record.version > self.version:
             self._put(record)
 
     def gone(self, uid: str, version: int = 0) -> None:
-        """Deleted: by the watch, or because a call of our own found nothing."""
+        """Remove a deleted object from the cache."""
         self.version = max(self.version, version)
         before = self._by_uid.pop(uid, None)
         if before is not None:
@@ -81,9 +80,9 @@ class Store(Generic[R]):
             self._notify(before, None)
 
     def replace(self, records: Collection[R], version: int) -> int:
-        """A fresh list. Objects that it lacks are gone, but not those that were created after it was made.
+        """Replace the cache contents with a list result, keeping objects that were created after the list.
 
-        Returns how many objects were not known as they are.
+        Return the number of objects that were added, updated or removed.
         """
         listed = {record.uid for record in records}
         news = sum([self._put(record) for record in records])
@@ -97,7 +96,7 @@ class Store(Generic[R]):
         self.version = max(self.version, version)
 
     def _put(self, record: R) -> bool:
-        """Whether it was news."""
+        """Cache an object if it is newer than the cached version, and return whether it was."""
         before = self._by_uid.get(record.uid)
         if before is not None and before.version >= record.version:
             return False
@@ -161,7 +160,7 @@ class Watch(Generic[R]):
     ) -> None:
         self.name = name
         self.synced = asyncio.Event()
-        """Set after the first list: only then an absent object is absent."""
+        """This event is set after the first list. Until then, an object that is missing from the cache may still exist."""
         self._store = store
         self._parse = parse
         self._pages = pages
@@ -170,19 +169,19 @@ class Watch(Generic[R]):
         self._clock = clock
         self._progress_at = clock()
         self._failures = 0
-        """Since the last event."""
+        """This counts the consecutive failures since the last watch event."""
         self._interrupted = False
         self._unreadable = ""
 
     def age(self) -> float:
-        """Seconds since the stream was last known to be complete: by an event, a bookmark, or a list without news.
+        """Return the seconds since an event, a bookmark or a list last confirmed that the watch is up to date.
 
-        An open but silent stream is no progress, and neither is a list that shows what the stream should have told.
+        An idle connection does not count, and neither does a list that reveals changes the watch has missed.
         """
         return self._clock() - self._progress_at
 
     async def run(self) -> None:
-        """Lists and watches until it is cancelled."""
+        """Keep the cache up to date with list and watch requests until canceled."""
         version: str | None = None
         silent = False
         while True:
@@ -200,12 +199,12 @@ class Watch(Generic[R]):
                 if self._failures > 1:
                     await asyncio.sleep(self._pause(error))
             except (KubeError, msgspec.DecodeError) as error:
-                # What was seen before the stream broke is in the store: go on from there.
+                # Resume from the last event that reached the cache.
                 version = None if version is None else str(max(int(version), self._store.version))
                 self._failures += 1
                 if not self._interrupted:
                     self._interrupted = True
-                    log.warning(f"watch of {self.name} is interrupted: {error}")
+                    log.warning(f"watch of {self.name} was interrupted: {error}")
                 await asyncio.sleep(self._pause(error))
 
     def _pause(self, error: Exception) -> float:
@@ -220,14 +219,14 @@ class Watch(Generic[R]):
             version = page.metadata.resource_version
         news = self._store.replace(records, int(version))
         if after_silence and news:
-            log.warning(f"watch of {self.name} was silent about {news} changes, a list has shown them")
+            log.warning(f"watch of {self.name} missed {news} changes; the cache was refreshed with a list")
         else:
             self._progressed()
         self.synced.set()
         return version
 
     async def _follow(self, version: str) -> str:
-        """One watch request; returns the version to go on from after the server has ended it."""
+        """Process one watch request until the server closes it, and return the resourceVersion to resume from."""
         async with contextlib.aclosing(self._stream(version, SILENCE_SECONDS)) as lines:
             async for line in lines:
                 event = _decode_event(line)
@@ -235,7 +234,7 @@ class Watch(Generic[R]):
                     error = _decode_error(event.object)
                     if error.code == 410:
                         raise Gone(error.message)
-                    raise Unavailable(f"error {error.code} in the stream: {error.message}")
+                    raise Unavailable(f"the watch returned error {error.code}: {error.message}")
                 meta = _decode_bookmark(event.object).metadata
                 if event.type == "BOOKMARK":
                     self._store.advance(int(meta.resource_version))
@@ -254,11 +253,11 @@ class Watch(Generic[R]):
         except Exception as error:  # noqa: BLE001 - one object must not stop the watch
             if str(error) != self._unreadable:
                 self._unreadable = str(error)
-                log.warning(f"watch of {self.name}: an object can not be read and is left out: {error}")
+                log.warning(f"watch of {self.name}: skipping an object that cannot be parsed: {error}")
             return None
 
     def _progressed(self) -> None:
         self._progress_at = self._clock()
         if self._interrupted:
             self._interrupted = False
-            log.info(f"watch of {self.name} goes on")
+            log.info(f"watch of {self.name} resumed")

@@ -1,9 +1,8 @@
-"""The Lease that makes this process the only operator of the cluster. Kept by `__main__`; asked by every write.
+"""Leader election with a Lease ensures that only one operator process writes to the cluster.
 
-A holder that stops renewing is replaced after `seconds`, or sooner where its pod is gone: the server takes nothing from it
-any more. It stops writing by itself after two thirds of that, so that a write under way is over before a successor begins
-(but for new pods, which may wait for webhooks). Times of other machines are never compared: what counts is how long the
-Lease was seen unchanged here.
+A leader that stops renewing is replaced after the Lease duration, or sooner if its pod was deleted, which invalidates its
+token. It stops writing after two thirds of the duration, so its requests finish before a new leader starts (except for pod
+creations that wait for webhooks). Expiry is measured on the local clock, so clock skew between nodes does not matter.
 """
 
 import asyncio
@@ -24,13 +23,13 @@ log = logging.getLogger(__name__)
 
 ANNOTATION_RELEASE = "ciuic.io/release"
 ANNOTATION_POD = "ciuic.io/pod"
-"""The holder's, by name and UID."""
+"""This Lease annotation holds the name and UID of the leader's pod."""
 MISSED_RENEWALS = 3
-"""After so many it is asked whether the holder's pod is gone. Its token may pass for some seconds more, and then it renews."""
+"""After this many missed renewals, a candidate checks whether the leader's pod was deleted. Its token briefly outlives it."""
 
 
 class Calls(Protocol):
-    """What of Kube is needed here."""
+    """Leader election needs this subset of the Kubernetes client."""
 
     async def get_lease(self, seconds: float) -> JsonObject | None: ...
     async def create_lease(self, body: JsonObject, seconds: float) -> JsonObject: ...
@@ -39,7 +38,7 @@ class Calls(Protocol):
 
 
 def uptime() -> float:
-    """Goes on while the machine is suspended, unlike time.monotonic: a process that slept has lost its Lease."""
+    """Return the seconds since boot. Unlike time.monotonic, this includes system suspension, during which a Lease expires."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -60,7 +59,7 @@ class Lease:
         self._pod = f"{pod_name}/{pod_uid}"
         self._pod_uid = pod_uid
         self._identity = f"{release}/{pod_uid or 'outside'}/{process}"
-        """`process` tells two processes of one pod apart: a container that was restarted is another holder."""
+        """The holder identity includes a process ID, so that a restarted container counts as a different holder."""
         self._seconds = seconds
         self._clock = clock
         self._renewed_at = float("-inf")
@@ -71,16 +70,16 @@ class Lease:
 
     @property
     def pause(self) -> float:
-        """Between renewals, and between looks at a Lease that another holds."""
+        """Return the seconds between Lease renewals. A candidate polls the Lease twice as often."""
         return self._seconds / 10
 
     @property
     def patience(self) -> float:
-        """For an answer of the server, which may be slow while its store or itself is renewed."""
+        """Return the timeout in seconds for Lease requests, which can be slow during an API server or etcd restart."""
         return self._seconds / 6
 
     async def acquire(self) -> None:
-        """Waits until the Lease is ours. Raises LeaseRefused when another release's operator holds it and lives."""
+        """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease."""
         seen: tuple[str, str] | None = None
         seen_at = self._clock()
         said = ""
@@ -96,30 +95,30 @@ class Lease:
                     if seen is not None and seen[0] == holder and release != self._release:
                         raise LeaseRefused(_refusal(holder, release))
                     seen, seen_at = (holder, renewed), self._clock()
-                    sentence = f"waiting for the Lease that {holder} holds"
-                elif (silent := self._clock() - seen_at) > lasts or (
-                    silent > MISSED_RENEWALS * self.pause and await self._is_gone(body)
-                ):
-                    log.info("the Lease of %s was not renewed for %.1f s and is taken", holder, silent)
+                    sentence = f"waiting for the Lease held by {holder}"
+                elif await self._is_abandoned(body, self._clock() - seen_at, lasts):
+                    log.info(
+                        "taking over the Lease, which %s has not renewed for %.1f s", holder, self._clock() - seen_at
+                    )
                     if await self._take(body):
                         return
             except Forbidden:
                 raise
             except KubeError as error:
-                sentence = f"the Lease can not be read or written, trying again: {error}"
+                sentence = f"cannot access the leader Lease, retrying: {error}"
             if sentence and sentence != said:
                 said = sentence
                 log.info(sentence)
             await asyncio.sleep(self.pause / 2)
 
     async def keep(self) -> None:
-        """Renews for ever. Raises LeaseLost when the Lease is another's, or could not be renewed in time."""
+        """Renew the Lease until canceled. Raises LeaseLost if another process takes it or it cannot be renewed in time."""
         said = ""
         while True:
             await asyncio.sleep(self.pause)
             try:
                 if (holder := await self._renew()) != self._identity:
-                    raise LeaseLost(f"the Lease belongs to {holder or 'nobody'} now")
+                    raise LeaseLost(f"the Lease was lost; its holder is now {holder or 'unset'}")
                 said = ""
             except KubeError as error:
                 if str(error) != said:
@@ -129,22 +128,28 @@ class Lease:
                 raise LeaseLost(f"the Lease could not be renewed for {self._seconds * 2 / 3:.0f} s")
 
     async def give_up(self) -> None:
-        """At a clean end: the next operator need not wait."""
+        """Release the Lease during a clean shutdown, so that the next operator does not have to wait for it to expire."""
         if not self.held():
             return
         self._renewed_at = float("-inf")
         try:
             await self._update(lambda body: {**body, "spec": {**body["spec"], "holderIdentity": ""}})
         except KubeError as error:
-            log.info("the Lease was not given up, it will run out: %s", error)
+            log.info("cannot release the Lease, so it will expire instead: %s", error)
+
+    async def _is_abandoned(self, body: JsonObject, unchanged_seconds: float, duration_seconds: float) -> bool:
+        """Return whether the Lease has expired, or its holder has missed several renewals and its pod was deleted."""
+        if unchanged_seconds > duration_seconds:
+            return True
+        return unchanged_seconds > MISSED_RENEWALS * self.pause and await self._is_gone(body)
 
     def _is_predecessor(self, holder: str) -> bool:
-        """A process of this very pod: its container was restarted, so it is dead. Or ourselves, of an answer lost."""
+        """Return whether the Lease holder is this process, after a lost response, or an earlier container of the same pod."""
         same_pod = holder.startswith(f"{self._release}/{self._pod_uid}/")
         return same_pod or holder == self._identity
 
     async def _is_gone(self, body: JsonObject) -> bool:
-        """The pod of the holder, where it has one. An older version leaves the annotation of who was before it."""
+        """Return whether the Lease holder's pod was deleted. A pod annotation left by an earlier holder is ignored."""
         holder, release, *_ = _read(body)
         name, _, uid = str((body["metadata"].get("annotations") or {}).get(ANNOTATION_POD, "")).partition("/")
         if not name or not holder.startswith(f"{release}/{uid}/"):
@@ -164,18 +169,18 @@ class Lease:
         return True
 
     async def _renew(self) -> str:
-        """Returns who holds it."""
+        """Renew the Lease if this process still holds it, and return the identity of the current holder."""
         asked_at = self._clock()
         holder = await self._update(self._as_body)
         self._renewed_at = asked_at if holder == self._identity else float("-inf")
         return holder
 
     async def _update(self, write: Callable[[JsonObject], JsonObject]) -> str:
-        """Writes what `write` makes of the Lease, if it is still ours. Returns who held it."""
+        """Apply a change to the Lease if this process still holds it. Return the holder's identity before the change."""
         try:
             self._body = await self._calls.update_lease(write(self._body), self.patience)
         except Conflict:
-            # Somebody may have annotated it, or the answer to the last write was lost; what counts is who holds it.
+            # A conflict can also come from a new annotation or a lost response, so check the holder.
             body = await self._calls.get_lease(self.patience)
             holder = _read(body)[0]
             if body is None or holder != self._identity:
@@ -189,7 +194,7 @@ class Lease:
         if spec.get("holderIdentity") != self._identity:
             spec["acquireTime"] = moment
             spec["leaseTransitions"] = int(spec.get("leaseTransitions") or 0) + 1
-        lasts = max(1, math.ceil(self._seconds))  # the server takes whole seconds only
+        lasts = max(1, math.ceil(self._seconds))  # The API accepts only whole seconds.
         spec |= {"holderIdentity": self._identity, "renewTime": moment, "leaseDurationSeconds": lasts}
         meta: dict[str, Any] = dict((old or {}).get("metadata") or {"name": LEASE_NAME, "namespace": LEASE_NAMESPACE})
         meta["annotations"] = {
@@ -201,7 +206,7 @@ class Lease:
 
 
 def _read(body: JsonObject | None) -> tuple[str, str, str, float]:
-    """Holder, its release, the time of its last renewal as it wrote it, and the seconds that one lasts."""
+    """Return a Lease's holder identity, Helm release, renewal timestamp and duration in seconds."""
     spec = (body or {}).get("spec") or {}
     annotations = ((body or {}).get("metadata") or {}).get("annotations") or {}
     return (
@@ -215,6 +220,6 @@ def _read(body: JsonObject | None) -> tuple[str, str, str, float]:
 def _refusal(holder: str, release: str) -> str:
     whose = f"the release {release}" if release else holder
     return (
-        f"an operator of {whose} runs in this cluster already (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder {holder});"
-        " one operator serves all namespaces: uninstall one of the two"
+        f"an operator of {whose} is already running in this cluster (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder {holder});"
+        " one operator serves all namespaces, so uninstall one of the two"
     )

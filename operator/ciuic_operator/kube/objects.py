@@ -1,6 +1,6 @@
-"""Pods and nodes of the API server as the operator's own small values. Parsed once, where they come in; used by `watches`.
+"""This module decodes Kubernetes pods and nodes into compact records.
 
-Partial structs: what is not named here is skipped by the decoder, so that a pod costs microseconds and a kilobyte.
+The decoder skips all fields that are not declared here, so a pod takes microseconds to parse and about a kilobyte to store.
 """
 
 from collections.abc import Callable, Hashable, Mapping
@@ -115,12 +115,12 @@ class _Node(_Json, frozen=True):
 class PodRecord:
     uid: str
     version: int
-    """resourceVersion: a later write of the same kind of object has a greater one."""
+    """The resourceVersion increases with each write to objects of the same kind."""
     namespace: str
     job: str
-    """Name in the label ciuic.io/job."""
+    """The job name comes from the pod label ciuic.io/job."""
     owner: str
-    """UID of the controlling owner; empty for a pod that nobody owns (any more)."""
+    """This is the UID of the pod's controller owner reference, or empty if it has none."""
     pod: Pod
 
     def belongs_to(self, job: Job) -> bool:
@@ -158,7 +158,7 @@ LEAVING_TAINTS = frozenset(
     {
         "ToBeDeletedByClusterAutoscaler",
         "karpenter.sh/disrupted",
-        "karpenter.sh/disruption",  # before its version 1
+        "karpenter.sh/disruption",  # Karpenter before v1
         "aws-node-termination-handler/spot-itn",
         "aws-node-termination-handler/scheduled-maintenance",
         "aws-node-termination-handler/asg-lifecycle-termination",
@@ -168,16 +168,17 @@ LEAVING_TAINTS = frozenset(
         "aks-node-termination-handler/terminate",
     }
 )
-"""Set some minutes or seconds before a node is taken away. Not those that only say that it might be."""
+"""These taints are set seconds or minutes before a node is terminated. Taints that only indicate a risk are not included."""
 PASSING_TAINTS = "node.kubernetes.io/"
-"""Kubernetes sets them by what it sees of a node: they say how it is, not for whom it is."""
+"""Taints with this prefix reflect temporary node conditions, not which workloads the node is reserved for."""
 
 
 def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
-    """Raises msgspec.DecodeError when `raw` is no pod."""
+    """Decode a pod from JSON. Raises msgspec.DecodeError if the input is not a valid pod."""
     pod = _decode_pod(raw)
     meta = pod.metadata
-    container, init = _trainer(pod), next((c for c in pod.status.init_container_statuses if c.state.waiting), None)
+    container = _trainer(pod)
+    init = next((status for status in pod.status.init_container_statuses if status.state.waiting), None)
     waiting, ended = container.state.waiting, container.state.terminated
     if init is not None and (waiting is None or waiting.reason in ("PodInitializing", "")):
         waiting = init.state.waiting
@@ -220,7 +221,7 @@ def _seconds(since: datetime | None, until: datetime | None) -> float:
 
 
 def node_record(raw: bytes | msgspec.Raw) -> NodeRecord:
-    """Raises msgspec.DecodeError when `raw` is no node."""
+    """Decode a node from JSON. Raises msgspec.DecodeError if the input is not a valid node."""
     node = _decode_node(raw)
     ready = next((c.status == "True" for c in node.status.conditions if c.type == "Ready"), False)
     unreachable = any(t.key in UNREACHABLE_TAINTS and t.effect == "NoExecute" for t in node.spec.taints)
@@ -263,5 +264,5 @@ def _exit_message(container: _Container) -> str:
     ended = container.state.terminated or container.last_state.terminated
     if ended is None:
         return ""
-    how = f"{ended.reason or 'Ended'}, exit code {ended.exit_code}"
+    how = f"{ended.reason or 'Terminated'}, exit code {ended.exit_code}"
     return f"{how}: {ended.message.strip()}" if ended.message.strip() else how

@@ -1,7 +1,7 @@
-"""HTTP to the API server through the official client, as bytes. Used by `kube` alone.
+"""The transport sends HTTP requests to the API server and returns raw bytes.
 
-The client's models are left aside: decoding one pod with them costs a millisecond, and they refuse objects of servers
-that are newer than they are. What is used of the client is configuration, authentication and the connection pool.
+It uses the official client only for configuration, authentication and connection pooling. The client's models take a
+millisecond to decode one pod, and they reject objects from newer API servers.
 """
 
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -34,12 +34,12 @@ CONNECT_SECONDS = 5.0
 CALL_SECONDS = 10.0
 CONNECTIONS = 100
 AT_ONCE = 64
-"""Calls; others wait for their turn. What is left of the connections is for watches and the Lease."""
+"""At most this many API requests run concurrently. The remaining connections are reserved for watches and the Lease."""
 Query = Sequence[tuple[str, str]]
 
 
 class _Status(msgspec.Struct, frozen=True):
-    """What the server answers instead of an object when a call fails."""
+    """The API server returns this Status object when a request fails."""
 
     message: str = ""
     reason: str = ""
@@ -55,13 +55,13 @@ class Transport:
 
     @classmethod
     async def connect(cls, kubeconfig: str | None) -> "Transport":
-        """With the pod's service account, or with a kubeconfig file. Makes no call yet."""
+        """Configure API access from a kubeconfig file, or from the pod's service account if it is None. No request is sent."""
         configuration = Configuration()
         configuration.connection_pool_maxsize = CONNECTIONS
         try:
             if kubeconfig is None:
                 kubernetes_config.load_incluster_config(client_configuration=configuration)
-                # A proxy in the environment is for chats: it knows no way to the API server.
+                # Proxy environment variables are meant for alert receivers. The proxy may not reach the API server.
                 configuration.client_session_kwargs = {"trust_env": False}
             else:
                 await kubernetes_config.load_kube_config(
@@ -70,7 +70,7 @@ class Transport:
         except kubernetes_config.ConfigException as error:
             why = str(error).rstrip(".")
             raise OperatorError(
-                f"no API server is known: {why}; run it in a pod or name a file in KUBECONFIG"
+                f"cannot configure API server access: {why}; run the operator in a pod or set KUBECONFIG"
             ) from error
         return cls(ApiClient(configuration))
 
@@ -89,8 +89,11 @@ class Transport:
         waits: bool = True,
         allow: Callable[[], None] = lambda: None,
     ) -> bytes:
-        """`seconds` begin when the call does. One that does not wait for its turn is never behind those of a thousand jobs.
-        `allow` is asked when the turn has come, and may raise."""
+        """Send an API request and return the response body. Raises KubeError if it fails.
+
+        The timeout `seconds` excludes time in the queue, and `waits=False` bypasses the queue. `allow` is called just
+        before sending and may raise to cancel the request.
+        """
         async with self._turns.acquire(_parse_namespace(path)) if waits else nullcontext():
             allow()
             return await self._call(method, path, query, body, content_type, accept, seconds)
@@ -104,15 +107,15 @@ class Transport:
             async with response:
                 content = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            if type(error) is TimeoutError:  # that of the whole call; while it connects there are others
-                raise Late(f"{method} {path}: no answer within {seconds:.0f} s") from error
+            if type(error) is TimeoutError:  # This is the total timeout. Connection timeouts are subclasses.
+                raise Late(f"{method} {path}: no response within {seconds:.0f} s") from error
             raise _unreachable(method, path, error) from error
         if response.status >= 300:
             raise _refusal(method, path, response, content)
         return bytes(content)
 
     async def lines(self, path: str, query: Query, silence_seconds: float) -> AsyncGenerator[bytes]:
-        """The lines of a watch stream until the server ends it; Silent when nothing comes for too long.
+        """Yield the lines of a watch stream until the server closes it. Raises WatchTimeout if it is idle for too long.
 
         Close it with contextlib.aclosing: an abandoned stream holds its connection.
         """
@@ -123,14 +126,14 @@ class Transport:
                 if response.status >= 300:
                     raise _refusal("WATCH", path, response, await response.read())
                 rest = bytearray()
-                # Not the client's own line iteration: it fails on lines that are longer than its buffer.
+                # aiohttp's line iterator fails on lines that are longer than its buffer.
                 async for chunk in response.content.iter_any():
                     rest += chunk
                     *whole, rest = rest.split(b"\n")
                     for line in whole:
                         yield bytes(line)
         except aiohttp.SocketTimeoutError as error:
-            raise Silent(f"WATCH {path}: nothing came for {silence_seconds:.0f} s") from error
+            raise Silent(f"WATCH {path}: no data received for {silence_seconds:.0f} s") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise _unreachable("WATCH", path, error) from error
 

@@ -1,4 +1,4 @@
-"""Rank pods as plain dicts. Pure: used by the execution to create them, by golden tests, and by the planner for sizes."""
+"""These pure functions build the manifests of rank pods and compute the size of their in-memory checkpoint volume."""
 
 import hashlib
 import json
@@ -19,25 +19,25 @@ from ciuic_operator.core.model import Job, PodBody
 from .template_merge import merged
 
 GRACE_SECONDS = 30
-"""The least for ranks to write a last checkpoint on TERM. Where the pod has less, the kubelet's KILL is the limit."""
+"""Ranks get at least this long to write a final checkpoint after SIGTERM, unless the pod's grace period ends first."""
 TERMINATION_GRACE_SECONDS = 60
-"""Of the pod: the ranks' grace and as much again for the upload."""
+"""The pod's default grace period covers writing the final checkpoint and the same time again for uploading it."""
 TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 MEMORY_BUFFERS = 3
-"""Two alternate, one is pinned while an upload reads it."""
+"""Each rank has three snapshot buffers: two are written alternately, and one is pinned during an upload."""
 PEER_BUFFERS = 2
-"""Of the neighbour's shards: one is whole while the other is written."""
+"""Replicas of a peer's snapshot use two buffers, so that one is complete while the other is being written."""
 SHARD_OVERHEAD_BYTES = 2 * 1024**2
-"""Buffers, optimizer steps, random states and headers of one rank; measured below 1 MiB for the tiny model."""
+"""Each checkpoint shard reserves this much for model buffers, step counters, RNG states and headers (tiny model: under 1 MiB)."""
 MARKER_BYTES = 16 * 1024**2
-"""Of the volume in pods without checkpoints of ours: the agent notes there which attempt it started."""
+"""Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Platform:
-    """What rank pods must know of the operator and its cluster."""
+    """These operator and cluster settings are passed to every rank pod."""
 
     hub_url: str
     hub_ca_pem: str
@@ -46,19 +46,19 @@ class Platform:
 
     @property
     def hub(self) -> str:
-        """Where agents connect and whom they trust, in one word to compare by."""
+        """Return the agent server's URL and CA fingerprint as one string that identifies this operator installation."""
         return f"{self.hub_url}#{hashlib.sha256(self.hub_ca_pem.encode()).hexdigest()[:12]}"
 
 
 def shard_bytes(job: Job) -> int:
-    """Estimate of one rank's shard: fp32 parameters and two moments, 12 bytes per parameter, split over the world."""
+    """Estimate the bytes in one rank's checkpoint shard: 12 per parameter (fp32 weight and two moments) over the world size."""
     if job.spec.training is None:
         return 0
     return 12 * job.spec.training.model.dimensions().parameters // job.spec.world_size + SHARD_OVERHEAD_BYTES
 
 
 def memory_tier_bytes(job: Job) -> int:
-    """Size of the memory tier's volume of one pod; 0 without checkpoints."""
+    """Return the size in bytes of a pod's in-memory checkpoint volume, or 0 if the job has no checkpoints."""
     checkpoint = job.spec.checkpoint
     if checkpoint is None:
         return 0
@@ -68,13 +68,13 @@ def memory_tier_bytes(job: Job) -> int:
 
 
 def memory_peers(job: Job) -> int:
-    """A pod without neighbours keeps nobody's copies."""
+    """Return the number of peers whose snapshot replicas each pod stores, which is 0 for a single-pod job."""
     checkpoint = job.spec.checkpoint
     return checkpoint.memory.peers if checkpoint and job.spec.nodes > 1 else 0
 
 
 def memory_tier_problem(job: Job) -> str | None:
-    """A sentence when the volume does not hold all buffers: with fewer no copy is made while S3 is away."""
+    """Return an error message if the memory tier is too small to keep taking snapshots during an S3 outage, otherwise None."""
     peers = memory_peers(job)
     shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
     needed = shards * shard_bytes(job) * job.spec.ranks_per_node
@@ -103,19 +103,22 @@ def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> St
 
 
 def grace_seconds(job: Job) -> int:
-    """For the step that ranks are in on TERM, and a last checkpoint: half of what their pod has, since the upload comes after."""
+    """Return the seconds that ranks get to save a checkpoint after SIGTERM: half the pod's grace period, but at least 30."""
     given: int | None = ((job.spec.pod_template or {}).get("spec") or {}).get("terminationGracePeriodSeconds")
     return max(GRACE_SECONDS, (given or 0) // 2)
 
 
 def pod_template_hash(job: Job) -> str:
-    """Of what CEL cannot compare exactly: the operator says when it differs from what the pods were made of."""
+    """Hash the pod template and image, so that the operator can detect changes that CEL validation cannot."""
     text = json.dumps([job.spec.pod_template, job.spec.image], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
-    """The pod of one slot, or a spare. What the podTemplate gives is merged over it; what the protocol owns is set last."""
+    """Build the manifest of a rank pod or spare. Raises ValueError if the job's pod settings are invalid.
+
+    spec.podTemplate overrides the defaults, and the fields that the operator manages are set last.
+    """
     if job.pod_error:
         raise ValueError(job.pod_error)
     vendor = job.spec.vendor
@@ -160,7 +163,7 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
     _add_cache(job, pod)
     _add_rdma(job, pod)
     pod = merged(pod, without_nulls(job.spec.pod_template or {}))
-    if pod["spec"].get("hostNetwork"):  # else it would ask the node's name server, which does not know the operator
+    if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
@@ -198,11 +201,11 @@ def _resources(job: Job, accelerator: str | None) -> dict[str, Any]:
     rdma = job.spec.network.rdma
     if rdma.mode is RdmaMode.SHARED_DEVICE and rdma.resource_name:
         amounts[rdma.resource_name] = str(rdma.count)
-    return {"limits": amounts} if amounts else {}  # the server asks for as many, also for as many as podTemplate says
+    return {"limits": amounts} if amounts else {}  # Requests default to the limits, even if podTemplate overrides them.
 
 
 def _names_another(job: Job, accelerator: str) -> bool:
-    """A part of a device, as `nvidia.com/mig-3g.40gb` or `nvidia.com/gpu.shared`: a whole one beside it would be one too many."""
+    """Return whether the pod template requests a fractional GPU, such as `nvidia.com/mig-3g.40gb` or `nvidia.com/gpu.shared`."""
     containers = ((job.spec.pod_template or {}).get("spec") or {}).get("containers") or ()
     resources = next((one.get("resources") or {} for one in containers if one["name"] == names.CONTAINER), {})
     parts = (f"{accelerator.partition('/')[0]}/mig-", f"{accelerator}.")
@@ -219,7 +222,7 @@ def _store_secret(job: Job) -> str | None:
 
 
 def _add_store_keys(job: Job, pod: PodBody) -> None:
-    """As files, which follow the Secret. They are in the environment too: there a key that is missing is said at once."""
+    """Mount the S3 credentials as files, which follow Secret rotation. Environment variables make missing keys fail early."""
     secret = _store_secret(job)
     if secret is not None:
         items = [{"key": name, "path": name} for name in STORE_KEYS]
@@ -248,7 +251,7 @@ def _mark_secret_env(container: dict[str, Any]) -> None:
 
 
 def _add_deepspeed(job: Job, pod: PodBody) -> None:
-    """The kubelet reads the ConfigMap: the operator has no right to."""
+    """Mount the user's DeepSpeed ConfigMap into the pod, because the operator has no permission to read it."""
     given = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
     if given is not None:
         folder, _, file = deepspeed_config.DEEPSPEED_CONFIG_PATH.rpartition("/")
@@ -269,11 +272,11 @@ def _add_cache(job: Job, pod: PodBody) -> None:
 
 def _add_rdma(job: Job, pod: PodBody) -> None:
     rdma = job.spec.network.rdma
-    if rdma.networks:  # of use without RDMA, too
+    if rdma.networks:  # Secondary networks are also useful without RDMA.
         pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] = rdma.networks
     if rdma.mode is RdmaMode.NONE:
         return
-    # Registering memory with the HCA locks it; effective for root containers, others need the node's limit raised.
+    # RDMA locks registered memory. IPC_LOCK works only for root; other users need a higher memlock limit on the node.
     pod["spec"]["containers"][0]["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
 
 
@@ -341,30 +344,31 @@ def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform
             "blockOwnerDeletion": False,
         }
     ]
-    # OnFailure: when the agent itself dies, the container starts again in place and the memory tier survives.
+    # If the agent crashes, the container restarts in the same pod and the memory tier survives.
     pod["spec"]["restartPolicy"] = "OnFailure"
     env = _trainer(pod).setdefault("env", [])
     env.append({"name": agent_config.ENV, "value": agent_config.encode(_agent_config(job, incarnation, platform))})
 
 
 def _allow_chaos(annotations: dict[str, str], allowed: bool) -> None:
-    """What a podTemplate says of it counts for nothing."""
+    """Set the fault injection annotation from the operator's setting, overriding any value from the pod template."""
     annotations.pop(names.ANNOTATION_CHAOS, None)
     if allowed:
         annotations[names.ANNOTATION_CHAOS] = "allowed"
 
 
 def _keep_off(pod: PodBody, nodes: tuple[str, ...]) -> None:
-    """Terms stand beside each other as alternatives: each of them gets all the nodes. A field takes one value only."""
+    """Exclude nodes with required node affinity. Selector terms are ORed, so every term must exclude every node."""
     annotations = pod["metadata"]["annotations"]
     if not nodes:
-        annotations.pop(names.ANNOTATION_AVOID, None)  # of a podTemplate it says nothing
+        annotations.pop(names.ANNOTATION_AVOID, None)  # Discard any value from the pod template.
         return
     annotations[names.ANNOTATION_AVOID] = ",".join(nodes)
     affinity = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {})
     required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
     for term in required.setdefault("nodeSelectorTerms", [{}]):
         fields = term.setdefault("matchFields", [])
+        # matchFields accepts only one value per requirement.
         fields += [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
 
 
@@ -378,7 +382,7 @@ def _use_last(pod: PodBody, nodes: tuple[str, ...]) -> None:
 
 
 def _keep_apart(job: Job, pod: PodBody) -> None:
-    """A spare is of most use when it is lost with no rank's node."""
+    """Add pod anti-affinity to a spare, so that one node failure is unlikely to take both it and a rank pod."""
     affinity = pod["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", {})
     siblings = {
         "labelSelector": {"matchLabels": {names.LABEL_JOB_UID: job.uid}},

@@ -1,4 +1,4 @@
-"""How a podTemplate is merged onto the pod that the operator builds. Pure; used by `manifests`."""
+"""These pure functions merge the user's spec.podTemplate into the pod manifest that the operator builds."""
 
 import copy
 from typing import Any
@@ -11,13 +11,13 @@ LIST_KEYS = {
     "volumeMounts": "mountPath",
     "imagePullSecrets": "name",
 }
-"""Lists that are merged by a key, as the API server does for pods; all others are replaced, but for these."""
+"""These pod lists are merged by the given key, as in a strategic merge patch. Other lists are replaced by default."""
 ADDED = ("add",)
 """Capabilities from the template are appended to those that the operator adds."""
 
 
 def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """`over` merged onto a copy of `base`: maps by key, keyed lists by their key, the rest replaced."""
+    """Return a copy of `base` with overrides applied. Maps and keyed lists are merged, and other values are replaced."""
     result = copy.deepcopy(base)
     for key, value in over.items():
         old = result.get(key)
@@ -35,15 +35,15 @@ def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
 def _merged_list(
     base: list[dict[str, Any]], over: list[dict[str, Any]], key: str, *, whole: bool
 ) -> list[dict[str, Any]]:
-    """`whole`: what has other keys takes the place of what it is merged onto, as a volume has one source."""
+    """Merge two lists by key. With `exclusive`, an item with new fields replaces the old one, as a volume has only one source."""
     result = {item[key]: item for item in base}
     unkeyed = []
     for item in over:
         if not isinstance(item, dict) or key not in item:
-            unkeyed.append(copy.deepcopy(item))  # the server refuses it in its own words
+            unkeyed.append(copy.deepcopy(item))  # The API server will reject it with a precise error.
             continue
         known = result.get(item[key])
-        # An env entry is replaced whole: a value beside a valueFrom would be refused.
+        # Replace env entries completely, because value and valueFrom are mutually exclusive.
         is_value = "value" in item or "valueFrom" in item
         if known is not None and not is_value and (not whole or item.keys() <= known.keys()):
             result[item[key]] = merged(known, item)

@@ -1,7 +1,6 @@
-"""What Prometheus sees. One object, built by `__main__`; docs/metrics.md lists the names, a test holds both together.
+"""This module defines the operator's Prometheus metrics, which are documented in docs/metrics.md.
 
-Per-job series carry namespace and name and come from the jobs as they are known when they are asked for, so that a
-deleted job leaves nothing behind.
+Per-job series are computed from the job cache at scrape time, so they disappear when the job is deleted.
 """
 
 import logging
@@ -23,7 +22,7 @@ RECOVERY_BUCKETS_SECONDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 900
 ALL_STAGES = "all"
 JOB = ("namespace", "name")
 CLASSES = ("software", "hardware", "disruption")
-"""Of restarts, as the status names them."""
+"""These restart classes match the field names in status.restarts."""
 
 
 class _JobSeries(Collector):
@@ -46,25 +45,37 @@ class _JobSeries(Collector):
         return True
 
     def _build_families(self, jobs: list[Job]) -> Iterable[Metric]:
-        states = GaugeMetricFamily("deepseekjob_jobs", "Jobs in each state.", labels=["state"])
+        states = GaugeMetricFamily("deepseekjob_jobs", "Number of jobs in each state.", labels=["state"])
         tally = Tally(job.status.state for job in jobs)
         for state in State:
             states.add_metric([state], tally[state])
         yield states
         values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
-            ("step", "Highest completed step on the lineage.", reached),
-            ("attempt", "Life of the whole process group that is directed now.", lambda status: status.attempt),
-            ("tokens_per_second", "Tokens a second of the whole job.", lambda status: status.tokens_per_second),
-            ("skipped_steps", "Completed steps whose update was not applied.", lambda status: status.skipped_steps),
-            ("ettr_ratio", "Share of the job's time that its model kept.", lambda status: _ratio(status.ettr)),
+            ("step", "Last completed training step. Decreases when an earlier checkpoint is restored.", reached),
+            (
+                "attempt",
+                "Current attempt number. Increases each time all ranks restart.",
+                lambda status: status.attempt,
+            ),
+            ("tokens_per_second", "Tokens processed per second by all ranks.", lambda status: status.tokens_per_second),
+            (
+                "skipped_steps",
+                "Number of steps whose optimizer update was skipped.",
+                lambda status: status.skipped_steps,
+            ),
+            (
+                "ettr_ratio",
+                "Effective training time ratio (ETTR): productive training time divided by elapsed time.",
+                lambda status: _ratio(status.ettr),
+            ),
             (
                 "ettr_last_hour_ratio",
-                "The same share of the job's last hour.",
+                "Effective training time ratio (ETTR) over the last hour.",
                 lambda status: _ratio(status.ettr_last_hour),
             ),
             (
                 "slow_rank_ratio",
-                "What a slow rank's own work takes, of what that of its peers takes; absent while none is slow.",
+                "Compute time of the straggler divided by the median of the other ranks. Absent if there is no straggler.",
                 lambda status: (
                     status.slow_rank.percent / 100 if status.slow_rank and status.slow_rank.sustained else None
                 ),
@@ -78,7 +89,9 @@ class _JobSeries(Collector):
                     family.add_metric([job.namespace, job.name], float(number))
             yield family
         warnings = GaugeMetricFamily(
-            "deepseekjob_job_warning", "1 for each condition that says what is wrong.", labels=(*JOB, "condition")
+            "deepseekjob_job_warning",
+            "Set to 1 for each active warning condition of a job.",
+            labels=(*JOB, "condition"),
         )
         for job in (one for one in jobs if one.status.state not in (*TERMINAL, State.SUSPENDED)):
             for condition in job.status.conditions:
@@ -87,7 +100,7 @@ class _JobSeries(Collector):
         yield warnings
         recovery = GaugeMetricFamily(
             "deepseekjob_job_recovery_seconds",
-            "Stages of the newest recovery, as far as it has come.",
+            "Duration in seconds of each completed stage of the job's latest recovery.",
             labels=(*JOB, "stage"),
         )
         for job in jobs:
@@ -97,17 +110,19 @@ class _JobSeries(Collector):
                     recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
         yield recovery
         lost = CounterMetricFamily(
-            "deepseekjob_job_lost_steps", "Steps that were completed and had to be done again.", labels=JOB
+            "deepseekjob_job_lost_steps",
+            "Number of completed steps that had to be repeated after a restart.",
+            labels=JOB,
         )
         restarts = CounterMetricFamily(
-            "deepseekjob_job_restarts", "Restarts of a job, by class.", labels=(*JOB, "class")
+            "deepseekjob_job_restarts", "Number of restarts of the job, by failure class.", labels=(*JOB, "class")
         )
         rollbacks = CounterMetricFamily(
-            "deepseekjob_job_rollbacks", "Times that the job went back because its numbers went wrong.", labels=JOB
+            "deepseekjob_job_rollbacks", "Number of rollbacks to a checkpoint because training diverged.", labels=JOB
         )
         mistaken = CounterMetricFamily(
-            "deepseekjob_job_mistaken_restarts",
-            "Restarts of ranks that were said to stand still and had moved on.",
+            "deepseekjob_job_false_positive_restarts",
+            "Number of restarts of ranks that appeared stalled but were still making progress.",
             labels=JOB,
         )
         for job in jobs:
@@ -131,33 +146,51 @@ class Metrics:
     def __init__(self) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]
         into = self.registry = CollectorRegistry()
-        self._reconciles = Counter("deepseekjob_reconciles", "Decisions, by reason.", ["reason"], registry=into)
-        self._errors = Counter(
-            "deepseekjob_reconcile_errors", "Passes that failed, by kind of error.", ["kind"], registry=into
+        self._reconciles = Counter(
+            "deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"], registry=into
         )
-        self._attempts = Counter("deepseekjob_attempts_started", "Attempts numbered and written down.", registry=into)
-        self._restarts = Counter("deepseekjob_restarts", "Restarts, by class.", ["class"], registry=into)
-        self._writes = Counter("deepseekjob_status_writes", "Status writes that succeeded.", registry=into)
+        self._errors = Counter(
+            "deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"], registry=into
+        )
+        self._attempts = Counter("deepseekjob_attempts_started", "Number of training attempts started.", registry=into)
+        self._restarts = Counter(
+            "deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"], registry=into
+        )
+        self._writes = Counter("deepseekjob_status_writes", "Number of successful job status writes.", registry=into)
         self._conflicts = Counter(
-            "deepseekjob_status_conflicts", "Plans dropped because the job had changed.", registry=into
+            "deepseekjob_status_conflicts",
+            "Number of reconciles retried because the job changed concurrently.",
+            registry=into,
         )
         self._refusals = Counter(
-            "deepseekjob_hub_refusals", "Connections and messages refused.", ["reason"], registry=into
+            "deepseekjob_agent_rejections",
+            "Number of rejected agent connections and reports, by reason.",
+            ["reason"],
+            registry=into,
         )
-        self._agents = Gauge("deepseekjob_agents_connected", "Agents connected to the hub.", registry=into)
+        self._agents = Gauge(
+            "deepseekjob_agents_connected", "Number of agents connected to the operator.", registry=into
+        )
         self._ages = Gauge(
-            "deepseekjob_watch_age_seconds", "Seconds since a watch last made progress.", ["watch"], registry=into
+            "deepseekjob_watch_age_seconds",
+            "Seconds since a Kubernetes watch was last known to be up to date.",
+            ["watch"],
+            registry=into,
         )
-        self.loop_lag = Gauge("deepseekjob_event_loop_lag_seconds", "How late a timer fired last.", registry=into)
+        self.loop_lag = Gauge(
+            "deepseekjob_event_loop_lag_seconds",
+            "Latest scheduling delay of the operator's event loop in seconds.",
+            registry=into,
+        )
         self._alerts = Counter(
             "deepseekjob_alerts",
-            "Alerts by receiver: sent, dropped for good, or failed (once for each try of a message).",
+            "Number of alerts by receiver and outcome: sent, dropped, or failed (counted once per delivery attempt).",
             ["receiver", "outcome"],
             registry=into,
         )
         self._recoveries = Histogram(
             "deepseekjob_recovery_seconds",
-            "Recoveries that ended, each of their stages and all together.",
+            "Duration in seconds of completed recoveries, by stage. The stage 'all' is the total.",
             ["stage"],
             buckets=RECOVERY_BUCKETS_SECONDS,
             registry=into,
@@ -170,7 +203,7 @@ class Metrics:
     def read_from(
         self, *, jobs: Callable[[], Iterable[Job]], agents: Callable[[], int], ages: Mapping[str, Callable[[], float]]
     ) -> None:
-        """What is looked up when the metrics are asked for."""
+        """Register the callbacks that supply jobs, agent counts and watch ages at scrape time."""
         self.registry.register(_JobSeries(jobs))
         self._agents.set_function(agents)
         for name, age in ages.items():
@@ -189,7 +222,7 @@ class Metrics:
         self._refusals.labels(code).inc()
 
     def receiver(self, name: str) -> None:
-        """Its counters are there before the first alert: an increase from nothing is none to Prometheus."""
+        """Initialize a receiver's alert counters to 0, so that Prometheus detects their first increase."""
         for outcome in ("sent", "failed", "dropped"):
             self._alerts.labels(name, outcome)
 

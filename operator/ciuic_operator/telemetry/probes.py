@@ -1,7 +1,7 @@
-"""The HTTP port for Prometheus and the kubelet: /metrics, /healthz, /readyz. Built by `__main__`.
+"""This HTTP server provides /metrics for Prometheus, and /healthz and /readyz for the kubelet.
 
-Alive is more than answering: a watch without progress, a loop that is stuck or a lost Lease end the process through the
-liveness probe. That costs nothing: a restart of the operator changes nothing for running jobs.
+The liveness probe fails if a watch or a reconcile loop is stuck or the Lease is lost. Restarting the operator does not
+affect running jobs.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from .metrics import Metrics
 
 SILENT_SECONDS = 300.0
-"""A watch that made no progress for longer than this is dead, and so is a pass that has lasted for as long."""
+"""The liveness probe fails if a watch or a reconcile pass makes no progress for this many seconds."""
 LAG_SECONDS = 1.0
 
 Check = Callable[[], str]
-"""Empty when all is well, else a sentence."""
+"""A liveness check returns an error message, or an empty string if the component is healthy."""
 
 
 class Probes:
@@ -28,11 +28,11 @@ class Probes:
         self._runner: web.AppRunner | None = None
 
     def watch_over(self, checks: Mapping[str, Check]) -> None:
-        """What liveness asks from now on. Before, while the process waits for its Lease, it only has to answer."""
+        """Set the liveness checks. Until then, such as while waiting for leadership, the liveness probe always succeeds."""
         self._alive = dict(checks)
 
     def ready(self, ready: bool) -> None:
-        """Whether agents should be sent here."""
+        """Set the result of the readiness probe, which controls whether agents are routed to this process."""
         self._ready = ready
 
     async def start(self, port: int, host: str | None = None) -> int:
@@ -51,7 +51,7 @@ class Probes:
             await self._runner.cleanup()
 
     async def measure_lag(self) -> None:
-        """How late a timer fires is how long others keep the event loop busy. Runs until it is cancelled."""
+        """Measure event loop lag as the delay of a periodic timer, until canceled."""
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + LAG_SECONDS
@@ -71,5 +71,5 @@ class Probes:
 
 
 def progress(age: Callable[[], float]) -> Check:
-    """For a watch."""
+    """Build a liveness check that fails if a watch has made no progress for too long."""
     return lambda: f"no progress for {age():.0f} s" if age() > SILENT_SECONDS else ""

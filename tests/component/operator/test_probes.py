@@ -76,7 +76,7 @@ def test_the_numbers_are_those_that_were_told() -> None:
         'deepseekjob_job_tokens_per_second{name="tiny",namespace="team"} 9.0',
         "deepseekjob_agents_connected 2.0",
         'deepseekjob_watch_age_seconds{watch="pods"} 1.5',
-        'deepseekjob_hub_refusals_total{reason="garbage"} 1.0',
+        'deepseekjob_agent_rejections_total{reason="garbage"} 1.0',
         'deepseekjob_alerts_total{outcome="sent",receiver="oncall"} 3.0',
         'deepseekjob_alerts_total{outcome="dropped",receiver="oncall"} 2.0',
         'deepseekjob_alerts_total{outcome="failed",receiver="oncall"} 1.0',
