@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
-from ciuic_operator.agent_server.certificates import make_server, obtain_authority, server_context
-from ciuic_operator.core.clock import machine_time
+from ciuic_operator.agent_server.certificates import issue_server_certificate, obtain_authority, server_context
+from ciuic_operator.core.clock import system_time
 from ciuic_operator.core.errors import KubeError, LeaseRefused, NotFound, OperatorError
 from ciuic_operator.core.settings import Settings, SettingsError
 from ciuic_operator.kube.client import Kube
@@ -28,7 +28,7 @@ from ciuic_operator.kube.transport import Transport
 from ciuic_operator.telemetry.metrics import Metrics
 from ciuic_operator.telemetry.probes import Probes
 
-from .app import Parts, assemble
+from .app import Components, build_components
 from .controller import handlers
 from .core import settings
 from .label_webhook import serve_webhook
@@ -36,11 +36,11 @@ from .label_webhook import serve_webhook
 log = logging.getLogger("ciuic_operator")
 
 RETRY_SECONDS = 2.0
-STOP_SECONDS = 5.0
+SHUTDOWN_TIMEOUT_SECONDS = 5.0
 T = TypeVar("T")
 
 
-class Stopped(Exception):
+class StartupInterrupted(Exception):
     """The operator received SIGTERM or SIGINT during startup."""
 
 
@@ -50,43 +50,43 @@ RECURSION_LIMIT = 12_000
 
 def main() -> int:
     try:
-        chosen = settings.from_environment(os.environ)
+        config = settings.from_environment(os.environ)
     except SettingsError as error:
         print(f"ciuic_operator: {error}", file=sys.stderr)
         return 2
     logging.basicConfig(
-        level=chosen.log_level, format="%(asctime)s %(levelname)s %(name)s %(message)s", stream=sys.stderr
+        level=config.log_level, format="%(asctime)s %(levelname)s %(name)s %(message)s", stream=sys.stderr
     )
     sys.setrecursionlimit(RECURSION_LIMIT)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(serve(chosen))
+        return runner.run(serve(config))
 
 
-async def serve(chosen: Settings) -> int:
+async def serve(config: Settings) -> int:
     stop = asyncio.Event()
-    take_signals(stop)
+    install_signal_handlers(stop)
     metrics = Metrics()
     probes = Probes(metrics)
-    await probes.start(chosen.metrics_port)
+    await probes.start(config.metrics_port)
     try:
-        transport = await Transport.connect(chosen.kubeconfig)
+        transport = await Transport.connect(config.kubeconfig)
     except OperatorError as error:
         log.error("%s", error)
         return 2
-    kube = Kube(transport, lambda: lease.held(), write_seconds=chosen.lease_seconds / 3)
+    kube = Kube(transport, lambda: lease.is_held(), write_seconds=config.lease_seconds / 3)
     lease = Lease(
         kube,
-        release=chosen.release,
-        pod_name=chosen.pod_name,
-        pod_uid=chosen.pod_uid,
+        release=config.release,
+        pod_name=config.pod_name,
+        pod_uid=config.pod_uid,
         process=uuid.uuid4().hex[:8],
-        seconds=chosen.lease_seconds,
+        seconds=config.lease_seconds,
     )
     try:
-        await unless(stop, lease.acquire())
-        log.info("release %s acquired the leader Lease", chosen.release)
-        return await operate(chosen, kube, lease, metrics, probes, stop)
-    except Stopped:
+        await run_unless_stopped(stop, lease.acquire())
+        log.info("release %s acquired the leader Lease", config.release)
+        return await run_as_leader(config, kube, lease, metrics, probes, stop)
+    except StartupInterrupted:
         return 0
     except LeaseRefused as refusal:
         log.error("%s", refusal)
@@ -95,12 +95,12 @@ async def serve(chosen: Settings) -> int:
         log.error("%s: %s", type(error).__name__, error)
         return 1
     finally:
-        await lease.give_up()
+        await lease.release()
         await probes.stop()
         await transport.close()
 
 
-def collect_rarely() -> None:
+def tune_garbage_collector() -> None:
     """Run Python's garbage collector less often, because each collection pauses all reconcile loops.
 
     Scanning long-lived modules and models takes 20 ms, and 10,000 agent connections take a second. Collection cannot be
@@ -110,130 +110,132 @@ def collect_rarely() -> None:
     gc.set_threshold(10_000)
 
 
-async def operate(
-    chosen: Settings, kube: Kube, lease: Lease, metrics: Metrics, probes: Probes, stop: asyncio.Event
+async def run_as_leader(
+    config: Settings, kube: Kube, lease: Lease, metrics: Metrics, probes: Probes, stop: asyncio.Event
 ) -> int:
     """Run the components that require leadership until a signal arrives or one of them stops. Return the exit code."""
-    parts: Parts | None = None
+    components: Components | None = None
     stop_kopf = asyncio.Event()
-    tasks = {"lease": asyncio.create_task(lease.keep()), "signal": asyncio.create_task(stop.wait())}
+    tasks = {"lease": asyncio.create_task(lease.keep_renewing()), "signal": asyncio.create_task(stop.wait())}
     try:
-        cluster = await unless(stop, insist("the cluster UID", kube.cluster_uid))
+        cluster = await run_unless_stopped(stop, retry_api_call("the cluster UID", kube.cluster_uid))
 
-        async def obtain() -> Any:
-            return await obtain_authority(kube, chosen.release_namespace, chosen.hub_ca_secret, machine_time())
+        async def load_authority() -> Any:
+            return await obtain_authority(kube, config.release_namespace, config.hub_ca_secret, system_time())
 
-        authority = await unless(stop, insist("the agent server's certificate authority", obtain))
-        parts = assemble(chosen, kube, lease.held, metrics, cluster, authority)
-        tls = server_context(make_server(authority, chosen.hub_host, machine_time()))
-        if chosen.webhook_port is not None:
-            webhook = serve_webhook(kube, chosen.webhook_port, tls, authority.certificate_pem)
+        authority = await run_unless_stopped(
+            stop, retry_api_call("the agent server's certificate authority", load_authority)
+        )
+        components = build_components(config, kube, lease.is_held, metrics, cluster, authority)
+        tls = server_context(issue_server_certificate(authority, config.hub_host, system_time()))
+        if config.webhook_port is not None:
+            webhook = serve_webhook(kube, config.webhook_port, tls, authority.certificate_pem)
             tasks["webhook"] = asyncio.create_task(webhook)
-        tasks["pods"] = asyncio.create_task(parts.pods.run())
-        tasks["nodes"] = asyncio.create_task(parts.nodes.run())
-        await unless(stop, asyncio.wait_for(parts.pods.synced.wait(), None))
-        await unless(stop, asyncio.wait_for(parts.nodes.synced.wait(), None))
-        await parts.hub.start(chosen.hub_port, tls)
-        await unless(stop, insist("jobs", kube.list_job_keys))
-        tasks["resync"] = asyncio.create_task(parts.sweep.run())
-        tasks["alerts"] = asyncio.create_task(parts.alerts.run())
-        tasks["events"] = asyncio.create_task(parts.events.run())
+        tasks["pods"] = asyncio.create_task(components.pods.run())
+        tasks["nodes"] = asyncio.create_task(components.nodes.run())
+        await run_unless_stopped(stop, asyncio.wait_for(components.pods.synced.wait(), None))
+        await run_unless_stopped(stop, asyncio.wait_for(components.nodes.synced.wait(), None))
+        await components.agent_server.start(config.hub_port, tls)
+        await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
+        tasks["resync"] = asyncio.create_task(components.resync.run())
+        tasks["alerts"] = asyncio.create_task(components.alerts.run())
+        tasks["events"] = asyncio.create_task(components.events.run())
         tasks["lag"] = asyncio.create_task(probes.measure_lag())
-        tasks["jobs"] = asyncio.create_task(parts.reconciler.run_out())
+        tasks["jobs"] = asyncio.create_task(components.reconciler.wait_for_lease_loss())
         # Start kopf last: on exit, it cancels every task that was created after it.
-        tasks["kopf"] = asyncio.create_task(watch_jobs(chosen, parts, stop, stop_kopf))
-        probes.watch_over(parts.checks)
-        probes.ready(True)
-        collect_rarely()
-        log.info("serving jobs; agents connect to %s", chosen.hub_url)
+        tasks["kopf"] = asyncio.create_task(watch_jobs(config, components, stop, stop_kopf))
+        probes.set_liveness_checks(components.checks)
+        probes.set_ready(True)
+        tune_garbage_collector()
+        log.info("serving jobs; agents connect to %s", config.hub_url)
         await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
-        return verdict(tasks)
+        return determine_exit_code(tasks)
     finally:
-        probes.ready(False)
-        if parts is not None:
-            await parts.reconciler.stop(STOP_SECONDS)
+        probes.set_ready(False)
+        if components is not None:
+            await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
             if "events" in tasks:
-                await asyncio.wait([asyncio.create_task(parts.events.written())], timeout=STOP_SECONDS)
-            await parts.hub.stop()
+                await asyncio.wait([asyncio.create_task(components.events.flush())], timeout=SHUTDOWN_TIMEOUT_SECONDS)
+            await components.agent_server.stop()
         stop_kopf.set()
         if "kopf" in tasks:
-            await asyncio.wait([tasks["kopf"]], timeout=STOP_SECONDS)
+            await asyncio.wait([tasks["kopf"]], timeout=SHUTDOWN_TIMEOUT_SECONDS)
         for task in tasks.values():
             task.cancel()
         await asyncio.gather(*tasks.values(), return_exceptions=True)
-        await lease.give_up()  # Release it before flushing alerts, so the next leader does not wait for a chat server.
-        if parts is not None:
-            await parts.alerts.flush(STOP_SECONDS)
+        await lease.release()  # Release it before flushing alerts, so the next leader does not wait for a chat server.
+        if components is not None:
+            await components.alerts.flush(SHUTDOWN_TIMEOUT_SECONDS)
 
 
-async def watch_jobs(chosen: Settings, parts: Parts, stop: asyncio.Event, stop_kopf: asyncio.Event) -> None:
+async def watch_jobs(config: Settings, components: Components, stop: asyncio.Event, stop_kopf: asyncio.Event) -> None:
     ready = asyncio.Event()
 
     async def reclaim_signals() -> None:
         # kopf installs its own signal handlers, which would cancel reconcile passes midway.
         await ready.wait()
-        take_signals(stop)
+        install_signal_handlers(stop)
 
     reclaiming = asyncio.create_task(reclaim_signals())
     try:
         await kopf.operator(
-            registry=handlers.registry(chosen.kubeconfig),
-            settings=handlers.settings(),
-            memo=kopf.Memo(reconciler=parts.reconciler),
+            registry=handlers.build_registry(config.kubeconfig),
+            settings=handlers.build_settings(),
+            memo=kopf.Memo(reconciler=components.reconciler),
             clusterwide=True,
             standalone=True,
             stop_flag=stop_kopf,
             # By default kopf looks up the user name, which may not exist in a container.
-            identity=chosen.pod_name or "deepseekjob",
+            identity=config.pod_name or "deepseekjob",
             ready_flag=ready,
         )
     finally:
         reclaiming.cancel()
 
 
-def verdict(tasks: dict[str, asyncio.Task[Any]]) -> int:
+def determine_exit_code(tasks: dict[str, asyncio.Task[Any]]) -> int:
     """Log each component that stopped unexpectedly and return the process exit code."""
-    ended = {name: task for name, task in tasks.items() if task.done()}
-    for name, task in ended.items():
+    finished = {name: task for name, task in tasks.items() if task.done()}
+    for name, task in finished.items():
         error = None if task.cancelled() else task.exception()
         if name != "signal":
             unexpected_error = None if isinstance(error, OperatorError) else error
             log.error("operator task %s stopped unexpectedly: %s", name, error or "no error", exc_info=unexpected_error)
-    return 0 if "signal" in ended else 1
+    return 0 if "signal" in finished else 1
 
 
-def take_signals(stop: asyncio.Event) -> None:
+def install_signal_handlers(stop: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
 
 
-async def unless(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
+async def run_unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
     """Await a coroutine and return its result, or raise Stopped if a shutdown signal arrives first."""
     task, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
     try:
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
-            raise Stopped
+            raise StartupInterrupted
         return task.result()
     finally:
         task.cancel()
         stopped.cancel()
 
 
-async def insist(what: str, call: Callable[[], Awaitable[T]]) -> T:
+async def retry_api_call(description: str, call: Callable[[], Awaitable[T]]) -> T:
     """Retry an API server call until it succeeds, logging each new error once."""
-    said = ""
+    last_logged = ""
     while True:
         try:
             return await call()
         except NotFound as error:
-            sentence = f"{what}: {error}; is the CRD installed?"
+            message = f"{description}: {error}; is the CRD installed?"
         except KubeError as error:
-            sentence = f"{what}: {error}"
-        if sentence != said:
-            said = sentence
-            log.warning("startup is waiting for %s", sentence)
+            message = f"{description}: {error}"
+        if message != last_logged:
+            last_logged = message
+            log.warning("startup is waiting for %s", message)
         await asyncio.sleep(RETRY_SECONDS)
 
 

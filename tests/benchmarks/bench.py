@@ -16,7 +16,7 @@ from typing import Any
 from rich.progress import Progress
 
 from ciuic_operator import planner
-from ciuic_operator.__main__ import collect_rarely
+from ciuic_operator.__main__ import tune_garbage_collector
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import commit, machine
 from tests.support.cluster import jobs
@@ -52,7 +52,7 @@ def kubectl(*args: str, stdin: str | dict[str, Any] | None = None, check: bool =
 
 
 def seconds_of_plans() -> list[float]:
-    collect_rarely()  # as the operator does, before it knows of any pod
+    tune_garbage_collector()  # as the operator does, before it knows of any pod
     pods = tuple(builders.pod(slot) for slot in range(PODS))
     reports = {slot: builders.trains(slot) for slot in range(PODS)}
     taken = []

@@ -26,10 +26,10 @@ import uvloop
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
 from ciuic_operator import planner
-from ciuic_operator.__main__ import collect_rarely
+from ciuic_operator.__main__ import tune_garbage_collector
 from ciuic_operator.agent_server import certificates
-from ciuic_operator.agent_server.auth import POD_UID, Extra, Gate
-from ciuic_operator.agent_server.server import Hub
+from ciuic_operator.agent_server.auth import POD_UID, Authenticator, Extra
+from ciuic_operator.agent_server.server import AgentServer
 from ciuic_operator.core.model import World
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import POD_INDEXES, PodRecord
@@ -180,20 +180,22 @@ class Operator:
         jobs = {job: replace(template, namespace="team", uid=job, name=job) for job in self.statuses}
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
-            self.pods.learn(PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod))
-        gate = Gate(
+            self.pods.update_from_response(
+                PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod)
+            )
+        gate = Authenticator(
             review=self.review,
             find_pod=self.pods.get,
             find_job=jobs.get,
-            slot_pods=lambda job, slot: self.pods.by("slot", (job.namespace, job.name, slot)),
+            slot_pods=lambda job, slot: self.pods.by_index("slot", (job.namespace, job.name, slot)),
         )
         self.woken: asyncio.Queue[str] = asyncio.Queue()
-        self.hub = Hub(
+        self.hub = AgentServer(
             admit=gate.admit,
             check=gate.check,
-            may_direct=lambda: True,
-            changed=self.woken.put_nowait,
-            refused=lambda code: print(f"refused: {code}"),
+            is_leader=lambda: True,
+            on_change=self.woken.put_nowait,
+            on_rejection=lambda code: print(f"refused: {code}"),
         )
 
     async def review(self, token: str, audience: str) -> Extra:
@@ -201,7 +203,7 @@ class Operator:
         return {POD_UID: (token.rpartition(".")[2],)}
 
     def look(self, job: str) -> None:
-        pods = tuple(record.pod for record in self.pods.by("job", ("team", job)))
+        pods = tuple(record.pod for record in self.pods.by_index("job", ("team", job)))
         of = replace(builders.job(self.statuses[job], nodes=PODS), uid=job, name=job)
         plan = planner.plan(World(now=datetime.now(UTC), job=of, pods=pods, agents=self.hub.agents(job)))
         self.statuses[job] = plan.status
@@ -224,10 +226,10 @@ def resident_bytes() -> int:
 
 async def measure(agents: int) -> str:
     operator = Operator(agents)
-    collect_rarely()
+    tune_garbage_collector()
     empty = resident_bytes()
     authority = certificates.make_authority(datetime.now(UTC))
-    server = certificates.make_server(authority, "127.0.0.1", datetime.now(UTC))
+    server = certificates.issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC))
     port = await operator.hub.start(0, certificates.server_context(server), "127.0.0.1")
     loops = [asyncio.create_task(operator.look_when_woken()), asyncio.create_task(operator.look_again())]
     context, pipes = multiprocessing.get_context("spawn"), []

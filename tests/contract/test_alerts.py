@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from ciuic_api.spec.alerts import RECEIVER_NAME_MAX, AlertKind, AlertRoute
-from ciuic_operator.core.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, receivers
+from ciuic_operator.core.receivers import LANGUAGES, NAMESPACE_PATTERN, ReceiverType, parse_receivers
 from tests.support import ROOT
 
 SCHEMA: dict[str, Any] = json.loads((ROOT / "charts/deepseekjob/values.schema.json").read_text())
@@ -24,7 +24,7 @@ def test_chart_schema_matches_operator_validation() -> None:
     for name in ("oncall", "a", "a-1", "-a", "a-", "A", "a.b", ""):
         by_schema = bool(re.search(RECEIVER["name"]["pattern"], name))
         try:
-            receivers(json.dumps([{"name": name, "type": "slack"}]))
+            parse_receivers(json.dumps([{"name": name, "type": "slack"}]))
             by_operator = True
         except ValueError:
             by_operator = False
@@ -36,7 +36,7 @@ def test_documented_samples_are_valid() -> None:
     for sample in SAMPLES:
         for entry in sample.get("alerts", {}).get("receivers", ()):
             assert set(entry) <= set(RECEIVER) and entry["secretName"]
-            tried |= {receiver.type for receiver in receivers(json.dumps([entry]))}
+            tried |= {receiver.type for receiver in parse_receivers(json.dumps([entry]))}
         for route in sample.get("spec", {}).get("alerts", ()):
             AlertRoute.model_validate(route)
     assert tried == set(ReceiverType)

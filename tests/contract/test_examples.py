@@ -12,7 +12,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.model import Job
-from ciuic_operator.pods.builder import Platform, rank_pod
+from ciuic_operator.pods.builder import Platform, build_rank_pod
 from tests.support import ROOT
 
 FILES = sorted((ROOT / "deploy/examples").glob("*.yaml"))
@@ -63,7 +63,7 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
         status=JobStatus(),
         watchdog=True,
     )
-    pod = rank_pod(job, 0, 0, Platform(hub_url="wss://hub:8443/v1/agent", hub_ca_pem="", cluster="c"))
+    pod = build_rank_pod(job, 0, 0, Platform(server_url="wss://hub:8443/v1/agent", server_ca_pem="", cluster="c"))
     (trainer,) = pod["spec"]["containers"]
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
     assert {mount["name"] for mount in trainer["volumeMounts"]} == volumes

@@ -38,10 +38,10 @@ def make_metrics() -> Metrics:
         slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True),
     )
     jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
-    metrics.read_from(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
-    metrics.decided("Training")
-    metrics.failed(ValueError())
-    metrics.refused("garbage")
+    metrics.register_sources(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
+    metrics.record_reconcile("Training")
+    metrics.record_error(ValueError())
+    metrics.record_rejection("garbage")
     metrics.receiver("oncall")
     return metrics
 
@@ -103,10 +103,10 @@ def test_recovery_is_counted_once_on_completion() -> None:
     recovering = JobStatus(failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500)}),))
     stages = Stages(detect=500, decide=0, kill=1000, pods=0, restore=250, start=4000, first_step=2000)
     recovered = JobStatus(failure_history=(FAILED.model_copy(update={"stages": stages, "recovered": True}),))
-    metrics.status_written(JobStatus(), recovering)
+    metrics.record_status_write(JobStatus(), recovering)
     assert 'deepseekjob_recovery_seconds_count{stage="all"} 0.0' in lines(metrics)
-    metrics.status_written(recovering, recovered)
-    metrics.status_written(recovered, recovered.model_copy(update={"step": 10}))
+    metrics.record_status_write(recovering, recovered)
+    metrics.record_status_write(recovered, recovered.model_copy(update={"step": 10}))
     assert {
         'deepseekjob_recovery_seconds_count{stage="all"} 1.0',
         'deepseekjob_recovery_seconds_sum{stage="all"} 7.75',

@@ -16,20 +16,20 @@ from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
 from ciuic_operator.core.model import (
-    FRESH_SECONDS,
+    MAX_REPORT_AGE_SECONDS,
     Agent,
     CreatePod,
     DeletePod,
     EmitEvent,
-    Fleet,
-    GiveSlot,
     Job,
+    NamespaceHealth,
     Node,
     Plan,
     Pod,
+    PromoteSpare,
     World,
 )
-from ciuic_operator.diagnosis.heartbeats import ring
+from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, Truth, Violation, identity
@@ -177,7 +177,7 @@ class Cluster:
     def neighbours(self, actor: Actor) -> list[Actor]:
         """Those in the ring beside it that reach it now, also when it has not heard yet that it has a slot."""
         slot = self._slot_of(actor)
-        near = ring(slot, self.spec.nodes) if slot != SPARE else ()
+        near = get_peer_slots(slot, self.spec.nodes) if slot != SPARE else ()
         beside = [other for other in self.actors.values() if self._slot_of(other) in near]
         return [other for other in beside if not other.gone and self._meet((actor, other))]
 
@@ -208,8 +208,8 @@ class Cluster:
                 pod_uid=uid,
                 report=report,
                 connected=at > self.clock.now - 3.0,
-                heard_seconds_ago=self.clock.now - at,
-                steady_seconds=self.clock.now - since,
+                heartbeat_age_seconds=self.clock.now - at,
+                stable_seconds=self.clock.now - since,
             )
             for uid, (report, at, since) in operator.reports.items()
         }
@@ -221,9 +221,9 @@ class Cluster:
             agents=agents,
             nodes=nodes,
             cluster=builders.CLUSTER,
-            fleet=Fleet(jobs=9, failing=8 if self.site_fails else 0),
+            namespace_health=NamespaceHealth(jobs=9, failing=8 if self.site_fails else 0),
             owner_alive=False,  # an earlier job's object is gone
-            hub_started_seconds_ago=self.clock.now - operator.started_at,
+            server_uptime_seconds=self.clock.now - operator.started_at,
         )
         free = self._free() if needs_free_nodes(world) else ()
         return replace(world, free_nodes={name: nodes[name] for name in free})
@@ -238,14 +238,17 @@ class Cluster:
             created_at=EPOCH,
             spec=self.spec.model_copy(update={"run_policy": run_policy}),
             status=self.status,
-            restart_asked=self.restart_asked,
+            restart_request=self.restart_asked,
             watchdog=True,
         )
 
     def nodes(self) -> dict[str, Node]:
         names = (f"node{number}" for number in range(self.spec.nodes + self.spare_nodes))
         taints = dict.fromkeys(self.leaving, "karpenter.sh/disrupted")
-        return {name: Node(name=name, ready=True, unreachable=False, leaving=taints.get(name, "")) for name in names}
+        return {
+            name: Node(name=name, ready=True, unreachable=False, termination_taint=taints.get(name, ""))
+            for name in names
+        }
 
     def reconcile(self, operator: Operator) -> None:
         """Observe, plan, persist, act, tell: as `reconcile` and `execute` do it."""
@@ -263,7 +266,7 @@ class Cluster:
                 self.create_pod(operator, action)
             elif isinstance(action, EmitEvent):
                 self.events.setdefault((action.reason, action.message))
-            elif isinstance(action, GiveSlot):
+            elif isinstance(action, PromoteSpare):
                 self.give_slot(operator, action)
             elif isinstance(action, DeletePod) and action.uid in self.pods:
                 self.delete_pod(action.uid)
@@ -301,14 +304,16 @@ class Cluster:
         self.names.add(name)
         uid, job = f"uid-{name}", self.job()
         made: dict[str, Any] = {"phase": "Pending", "node": None, "created_at": self.clock.datetime}
-        pod = builders.pod(action.slot, action.incarnation, name=name, uid=uid, avoids=job.keeps_off, **made)
+        pod = builders.pod(
+            action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **made
+        )
         self.pods[uid] = pod
         self._note_life(uid)
         operator.pods[uid] = pod  # the answer to the creation, before any watch event
         seconds = self.random.uniform(*START_SECONDS)
-        self.clock.after(seconds / 2, lambda: self._schedule(uid, job.uses_last, seconds / 2))
+        self.clock.after(seconds / 2, lambda: self._schedule(uid, job.deprioritized_nodes, seconds / 2))
 
-    def give_slot(self, operator: Operator, action: GiveSlot) -> None:
+    def give_slot(self, operator: Operator, action: PromoteSpare) -> None:
         """Its labels, and not yet its agent, know the slot."""
         pod = self.pods.get(action.uid)
         if pod is None:
@@ -332,7 +337,7 @@ class Cluster:
         if pod is None or pod.deleting:
             return
         large = list(self.nodes())[: self.spec.nodes] if self.too_small else list(self.nodes())
-        fit = [name for name in self._free() if name in large and name not in pod.avoids]
+        fit = [name for name in self._free() if name in large and name not in pod.excluded_nodes]
         if not fit:
             if not pod.unschedulable:
                 self.change_pod(replace(pod, unschedulable="no node fits"))
@@ -453,7 +458,7 @@ class Cluster:
             if known is not None and known[0].boot == report.boot and known[0].sequence > report.sequence:
                 return
             if known is None or (known[0].boot, known[0].sequence) != (report.boot, report.sequence):
-                steady = known is not None and self.clock.now - known[1] <= FRESH_SECONDS
+                steady = known is not None and self.clock.now - known[1] <= MAX_REPORT_AGE_SECONDS
                 since = known[2] if steady and known is not None else self.clock.now
                 operator.reports[uid] = (report, self.clock.now, since)
             directive = operator.directives.get(uid)

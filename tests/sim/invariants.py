@@ -97,7 +97,7 @@ class Truth:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
         if after.ranks_started and not before.ranks_started:
             self._check_release(cluster, world, plan)
-            if any(pod.node in cluster.leaving for pod in world.current.values()):
+            if any(pod.node in cluster.leaving for pod in world.current_pods.values()):
                 # What only that pod's memory holds is trained on from there, and saved as it leaves.
                 self.causes.append(Cause(cluster.clock.now, after.attempt, frozenset()))
             self.released.append((after.attempt, identity(after.restored)))
@@ -121,7 +121,7 @@ class Truth:
         named = [pod for pod in world.pods if pod.name in plan.message]  # the watch may lag behind
         if any(cluster.clock.now - self.heard.get(pod.uid, 0.0) < CERTAIN_SECONDS for pod in named) or not named:
             raise Violation(f"called lost, and somebody hears it: {plan.message}")
-        silent = [agent for agent in world.heard.values() if agent.heard_seconds_ago > CERTAIN_SECONDS]
+        silent = [agent for agent in world.slot_agents.values() if agent.heartbeat_age_seconds > CERTAIN_SECONDS]
         if 2 * len(silent) > cluster.spec.nodes:
             raise Violation(f"{len(silent)} of {cluster.spec.nodes} pods are silent, and one is blamed: {plan.message}")
 

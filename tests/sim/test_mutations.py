@@ -17,7 +17,7 @@ from ciuic_operator import planner
 from ciuic_operator.core.model import Plan, Pod, World
 from ciuic_operator.diagnosis import faults, heartbeats
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.diagnosis.heartbeats import Lost
+from ciuic_operator.diagnosis.heartbeats import PodOutage
 from ciuic_operator.planner import JobPhase
 from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import Selection, Verdict
@@ -125,7 +125,7 @@ def bad_samples_come_back_after_another_failure(patch: Patch) -> None:
 
 def an_old_look_at_the_run_will_do(patch: Patch) -> None:
     def broken(world: World) -> Plan | None:
-        agent = world.heard[0]
+        agent = world.slot_agents[0]
         run = agent.report.run
         if run is None:
             return startup.start_ranks(world)
@@ -139,37 +139,37 @@ def an_old_look_at_the_run_will_do(patch: Patch) -> None:
 
 def silence_is_a_fault(patch: Patch) -> None:
     def broken(world: World) -> list[Fault]:
-        silent = [slot for slot, agent in world.heard.items() if not agent.connected]
+        silent = [slot for slot, agent in world.slot_agents.items() if not agent.connected]
         lost = [Fault(reason=Reason.NODE_LOST, slot=slot, message=f"slot {slot} is silent") for slot in silent]
-        return faults.faults(world) + lost
+        return faults.find_faults(world) + lost
 
-    patch.setattr(failure_policy, "faults", broken)
+    patch.setattr(failure_policy, "find_faults", broken)
 
 
 def neighbours_are_not_asked(patch: Patch) -> None:
-    def broken(world: World, pod: Pod) -> Lost:
-        agent = world.heard.get(pod.slot)
-        return Lost(pod, agent.heard_seconds_ago if agent is not None else 0.0)
+    def broken(world: World, pod: Pod) -> PodOutage:
+        agent = world.slot_agents.get(pod.slot)
+        return PodOutage(pod, agent.heartbeat_age_seconds if agent is not None else 0.0)
 
-    patch.setattr(heartbeats, "_judged", broken)
+    patch.setattr(heartbeats, "_measure_outage", broken)
 
 
-def losing_by(patch: Patch, judge: Callable[[World, Pod], Lost]) -> None:
-    def broken(world: World, seconds: float = heartbeats.LOST_SECONDS) -> tuple[Lost, ...]:
-        found = (judge(world, pod) for pod in world.current.values())
+def losing_by(patch: Patch, judge: Callable[[World, Pod], PodOutage]) -> None:
+    def broken(world: World, seconds: float = heartbeats.HEARTBEAT_TIMEOUT_SECONDS) -> tuple[PodOutage, ...]:
+        found = (judge(world, pod) for pod in world.current_pods.values())
         return tuple(one for one in found if one.seconds >= seconds)
 
-    patch.setattr(lost_pod, "lost_pods", broken)
+    patch.setattr(lost_pod, "find_lost_pods", broken)
 
 
 def most_pods_can_be_lost(patch: Patch) -> None:
-    losing_by(patch, heartbeats._judged)
+    losing_by(patch, heartbeats._measure_outage)
 
 
 def neighbours_are_believed_alone(patch: Patch) -> None:
-    def judge(world: World, pod: Pod) -> Lost:
+    def judge(world: World, pod: Pod) -> PodOutage:
         others = {uid: agent for uid, agent in world.agents.items() if uid != pod.uid}
-        return heartbeats._judged(replace(world, agents=others), pod)
+        return heartbeats._measure_outage(replace(world, agents=others), pod)
 
     losing_by(patch, judge)
 
@@ -208,7 +208,7 @@ def ranks_that_hang_are_left_alone(patch: Patch) -> None:
 
 
 def a_pause_is_a_hang(patch: Patch) -> None:
-    patch.setattr(World, "limit_seconds", lambda _world, _phase: 0.4)
+    patch.setattr(World, "phase_timeout_seconds", lambda _world, _phase: 0.4)
 
 
 NOTICED_BY: dict[Callable[[Patch], None], int] = {

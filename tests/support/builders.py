@@ -125,7 +125,7 @@ def world(of: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | None
     """`reports` by slot, for the newest pod of each."""
     newest = {p.slot: p for p in sorted(pods, key=lambda p: p.incarnation) if not p.deleting}
     agents = {
-        newest[slot].uid: Agent(pod_uid=newest[slot].uid, report=r, connected=True, heard_seconds_ago=0.1)
+        newest[slot].uid: Agent(pod_uid=newest[slot].uid, report=r, connected=True, heartbeat_age_seconds=0.1)
         for slot, r in (reports or {}).items()
     }
     return World(now=NOW, job=of, pods=pods, agents=agents, cluster=CLUSTER, **fields)

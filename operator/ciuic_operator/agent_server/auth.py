@@ -66,8 +66,8 @@ class Peer:
 
 
 class Refused(OperatorError):
-    def __init__(self, status: int, code: str, sentence: str, peer: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, status: int, code: str, message: str, peer: str) -> None:
+        super().__init__(message)
         self.status = status
         """The rejection is sent with this HTTP status code."""
         self.code = code
@@ -75,7 +75,7 @@ class Refused(OperatorError):
         self.peer = peer
 
 
-class Gate:
+class Authenticator:
     """Decides whether a connection may act for a pod.
 
     `review` runs a TokenReview for a token and an audience. It returns the user's extra fields, or None if the token is

@@ -23,29 +23,29 @@ from ciuic_operator.core.errors import AlreadyExists, OperatorError
 from ciuic_operator.kube.client import JsonObject, Kube
 
 LIFETIME = timedelta(days=3653)
-CLOCK_SLACK = timedelta(days=1)
+CLOCK_SKEW = timedelta(days=1)
 """Certificates are backdated by this much, so that nodes whose clocks are behind accept them."""
 
 
 @dataclass(frozen=True)
-class Pair:
+class KeyPair:
     certificate_pem: bytes
     key_pem: bytes
 
 
-async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetime) -> Pair:
+async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetime) -> KeyPair:
     """Load the CA from its Secret, creating it if necessary. Raises OperatorError if the Secret has no usable CA."""
-    found = await kube.get_secret(namespace, secret)
-    if found is None:
+    stored = await kube.get_secret(namespace, secret)
+    if stored is None:
         try:
-            found = await kube.create_secret(namespace, _as_secret(namespace, secret, make_authority(now)))
+            stored = await kube.create_secret(namespace, _build_secret(namespace, secret, make_authority(now)))
         except AlreadyExists:
-            found = await kube.get_secret(namespace, secret)
-    data: dict[str, Any] = (found or {}).get("data") or {}
+            stored = await kube.get_secret(namespace, secret)
+    data: dict[str, Any] = (stored or {}).get("data") or {}
     remedy = "delete it and restart the operator to generate a new CA, or set CIUIC_HUB_CA_SECRET to another Secret"
     if "tls.crt" not in data or "tls.key" not in data:
         raise OperatorError(f"Secret {namespace}/{secret} must contain tls.crt and tls.key; {remedy}")
-    authority = Pair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
+    authority = KeyPair(base64.b64decode(data["tls.crt"]), base64.b64decode(data["tls.key"]))
     try:
         _load_authority(authority, now)
     except ValueError as error:
@@ -54,7 +54,7 @@ async def obtain_authority(kube: Kube, namespace: str, secret: str, now: datetim
 
 
 def _load_authority(
-    authority: Pair, now: datetime
+    authority: KeyPair, now: datetime
 ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey]:
     """Return a CA's certificate and key, or raise ValueError if they cannot sign a server certificate."""
     try:
@@ -66,7 +66,10 @@ def _load_authority(
         raise ValueError(f"tls.key has type {type(key).__name__}, but only ECDSA and RSA keys are supported")
     if key.public_key() != certificate.public_key():
         raise ValueError("tls.key does not match tls.crt")
-    if not any(isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions):
+    if not any(
+        isinstance(extension.value, x509.BasicConstraints) and extension.value.ca
+        for extension in certificate.extensions
+    ):
         raise ValueError("tls.crt is not a CA certificate")
     if certificate.not_valid_after_utc <= now:
         raise ValueError(f"tls.crt expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
@@ -82,7 +85,7 @@ def _build_key_identifier(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifi
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
-def _as_secret(namespace: str, name: str, pair: Pair) -> JsonObject:
+def _build_secret(namespace: str, name: str, pair: KeyPair) -> JsonObject:
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -95,7 +98,7 @@ def _as_secret(namespace: str, name: str, pair: Pair) -> JsonObject:
     }
 
 
-def make_authority(now: datetime) -> Pair:
+def make_authority(now: datetime) -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "deepseekjob hub authority")])
     usage = _key_usage(key_cert_sign=True, crl_sign=True)
@@ -106,10 +109,10 @@ def make_authority(now: datetime) -> Pair:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return _pair(certificate, key)
+    return _encode_pair(certificate, key)
 
 
-def make_server(authority: Pair, host: str, now: datetime) -> Pair:
+def issue_server_certificate(authority: KeyPair, host: str, now: datetime) -> KeyPair:
     """Issue a server certificate for a host name or IP address. It expires together with the CA."""
     issuer, issuer_key = _load_authority(authority, now)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -124,15 +127,15 @@ def make_server(authority: Pair, host: str, now: datetime) -> Pair:
         .add_extension(_build_key_identifier(issuer), critical=False)
         .sign(issuer_key, hashes.SHA256())
     )
-    return _pair(certificate, key)
+    return _encode_pair(certificate, key)
 
 
-def server_context(pair: Pair) -> ssl.SSLContext:
+def server_context(pair: KeyPair) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The ssl module loads certificates only from files. The directory is removed before the server starts.
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "server.pem"
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "server.pem"
         file.touch(mode=0o600)
         file.write_bytes(pair.certificate_pem + pair.key_pem)
         context.load_cert_chain(file)
@@ -155,7 +158,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SLACK)
+        .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(until)
     )
 
@@ -174,8 +177,8 @@ def _key_usage(digital_signature: bool = False, key_cert_sign: bool = False, crl
     )
 
 
-def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pair:
-    return Pair(
+def _encode_pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
+    return KeyPair(
         certificate.public_bytes(serialization.Encoding.PEM),
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
     )

@@ -18,8 +18,8 @@ from aiohttp import web
 
 from ciuic_api.wire import messages
 from ciuic_api.wire.messages import Directive, Report
-from ciuic_operator.core.model import FRESH_SECONDS, Agent
-from ciuic_operator.diagnosis.heartbeats import LOST_SECONDS
+from ciuic_operator.core.model import MAX_REPORT_AGE_SECONDS, Agent
+from ciuic_operator.diagnosis.heartbeats import HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator.kube.flow_control import TokenBucket
 
 from .auth import Claim, Peer, Refused
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 HEARTBEAT_SECONDS = 20.0
 """Idle connections are pinged at this interval to detect and close dead ones."""
 CLOSE_SECONDS = 2.0
-REFUSALS_KEPT = 4096
+MAX_LOGGED_REJECTIONS = 4096
 REPORTS_PER_SECOND = 100.0
 """The server reads no faster than this from one connection. An agent normally sends one report per second."""
 REPORT_UNIT_BYTES = 16 * 1024
@@ -37,13 +37,13 @@ REPORT_UNIT_BYTES = 16 * 1024
 NAMESPACE_BUDGET_BYTES = 256 * 1024**2
 """The memory that the latest reports of one namespace may use in total."""
 
-CLOSE_GARBAGE = 4000
+CLOSE_MALFORMED = 4000
 CLOSE_REPLACED_CONNECTION = 4001
 CLOSE_REFUSED = 4003
 """These application-defined WebSocket close codes are sent with a readable reason."""
 
 
-def relevant(report: Report) -> tuple[object, ...]:
+def extract_triggers(report: Report) -> tuple[object, ...]:
     """Return the report fields whose changes trigger an immediate reconcile. Steps and phases are only polled."""
     failure = report.failure
     return (
@@ -59,7 +59,11 @@ def relevant(report: Report) -> tuple[object, ...]:
         report.preflight,
         report.rendezvous,
         report.listener,
-        tuple(seen.incarnation for seen in report.peers if seen.unreachable_seconds >= LOST_SECONDS),
+        tuple(
+            observation.incarnation
+            for observation in report.peers
+            if observation.unreachable_seconds >= HEARTBEAT_TIMEOUT_SECONDS
+        ),
         # The first completed step of an attempt ends a recovery.
         report.metrics is None,
         report.upload.committed,
@@ -71,20 +75,22 @@ def relevant(report: Report) -> tuple[object, ...]:
         report.terminating,
         # The text of these two contains numbers that can change with every step.
         len(report.resource_pressure),
-        tuple(remark.reason for remark in report.warnings),
-        tuple((seen.name, seen.seen_seconds_ago is None, seen.stopped) for seen in report.log),
+        tuple(warning.reason for warning in report.warnings),
+        tuple(
+            (observation.name, observation.seen_seconds_ago is None, observation.stopped) for observation in report.log
+        ),
     )
 
 
 @dataclass
-class _Heard:
+class _ReceivedReport:
     """This holds the latest report from one pod's agent and when it arrived."""
 
     peer: Peer
     report: Report
-    relevant: tuple[object, ...]
-    at: float
-    steady_since: float
+    triggers: tuple[object, ...]
+    received_at: float
+    stable_since: float
     memory_bytes: int
 
 
@@ -92,7 +98,7 @@ class _Heard:
 class _Connection:
     peer: Peer
     socket: web.WebSocketResponse
-    wanted: asyncio.Event = field(default_factory=asyncio.Event)
+    send_requested: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends the current directive to the agent."""
 
 
@@ -101,7 +107,7 @@ def _estimate_memory_bytes(data: bytes) -> int:
     return len(data) + 32 * data.count(b",") + 96 * data.count(b"{")
 
 
-def _unreadable(error: object, peer: Peer) -> Refused:
+def _build_frame_error(error: object, peer: Peer) -> Refused:
     """Describe why the WebSocket library rejected a frame and closed the connection."""
     code = error.code if isinstance(error, aiohttp.WebSocketError) else None
     if code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
@@ -109,30 +115,30 @@ def _unreadable(error: object, peer: Peer) -> Refused:
     return Refused(400, "garbage", f"invalid WebSocket frame: {error}", str(peer))
 
 
-class Hub:
+class AgentServer:
     def __init__(
         self,
         *,
         admit: Callable[[Claim], Awaitable[Peer]],
         check: Callable[[Peer], None],
-        may_direct: Callable[[], bool],
-        changed: Callable[[str], None],
-        refused: Callable[[str], None],
+        is_leader: Callable[[], bool],
+        on_change: Callable[[str], None],
+        on_rejection: Callable[[str], None],
     ) -> None:
         self._admit = admit
         self._check = check
         """This callback raises Refused if an agent's pod has been deleted or replaced."""
-        self._may_direct = may_direct
+        self._is_leader = is_leader
         """This callback returns whether the operator is the leader. Only the leader sends directives."""
-        self._changed = changed
+        self._on_change = on_change
         """This callback receives a job's UID when a report or connection change requires a reconcile."""
-        self._refused = refused
+        self._on_rejection = on_rejection
         """This callback receives the reason code of each rejected connection or report, for metrics."""
-        self._heard: dict[str, dict[str, _Heard]] = {}
+        self._reports: dict[str, dict[str, _ReceivedReport]] = {}
         self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, tuple[Directive, bytes]]] = {}
         self._connections: dict[str, _Connection] = {}
-        self._said: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._logged_rejections: OrderedDict[tuple[str, str], None] = OrderedDict()
         self._closing: set[asyncio.Task[None]] = set()
         self._runner: web.AppRunner | None = None
         self.started_at: float | None = None
@@ -145,12 +151,12 @@ class Hub:
         return {
             uid: Agent(
                 pod_uid=uid,
-                report=heard.report,
+                report=received.report,
                 connected=uid in self._connections,
-                heard_seconds_ago=max(0.0, now - heard.at),
-                steady_seconds=max(0.0, now - heard.steady_since),
+                heartbeat_age_seconds=max(0.0, now - received.received_at),
+                stable_seconds=max(0.0, now - received.stable_since),
             )
-            for uid, heard in self._heard.get(job_uid, {}).items()
+            for uid, received in self._reports.get(job_uid, {}).items()
         }
 
     def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
@@ -158,34 +164,34 @@ class Hub:
         before = self._directives.get(job_uid, {})
         after: dict[str, tuple[Directive, bytes]] = {}
         for uid, directive in directives.items():
-            known = before.get(uid)
-            if known is not None and known[0] == directive:
-                after[uid] = known
+            previous = before.get(uid)
+            if previous is not None and previous[0] == directive:
+                after[uid] = previous
                 continue
             after[uid] = directive, messages.encode(directive)
             if uid in self._connections:
-                self._connections[uid].wanted.set()
+                self._connections[uid].send_requested.set()
         self._directives[job_uid] = after
 
     def forget_job(self, job_uid: str) -> None:
         self._directives.pop(job_uid, None)
-        for uid in list(self._heard.get(job_uid, {})):
+        for uid in list(self._reports.get(job_uid, {})):
             self._drop_report(job_uid, uid)
-            self._hang_up(uid, "the job no longer exists")
+            self._disconnect(uid, "the job no longer exists")
 
     def forget_pod(self, job_uid: str, pod_uid: str) -> None:
         self._drop_report(job_uid, pod_uid)
         self._directives.get(job_uid, {}).pop(pod_uid, None)
-        self._hang_up(pod_uid, "the pod no longer exists")
+        self._disconnect(pod_uid, "the pod no longer exists")
 
     def _drop_report(self, job_uid: str, pod_uid: str) -> None:
         """Delete a pod's report and return its memory to the namespace's budget."""
-        heard = self._heard.get(job_uid, {}).pop(pod_uid, None)
-        if heard is None:
+        received = self._reports.get(job_uid, {}).pop(pod_uid, None)
+        if received is None:
             return
-        self._namespace_bytes -= Counter({heard.peer.namespace: heard.memory_bytes})
-        if not self._heard[job_uid]:
-            del self._heard[job_uid]
+        self._namespace_bytes -= Counter({received.peer.namespace: received.memory_bytes})
+        if not self._reports[job_uid]:
+            del self._reports[job_uid]
 
     def _reserve_memory(self, peer: Peer, additional_bytes: int) -> None:
         """Charge memory to the peer's namespace, or raise Refused if that would exceed the budget."""
@@ -198,7 +204,7 @@ class Hub:
     def connected(self) -> int:
         return len(self._connections)
 
-    def running_seconds(self) -> float:
+    def uptime_seconds(self) -> float:
         return 0.0 if self.started_at is None else time.monotonic() - self.started_at
 
     # ---- the server
@@ -212,8 +218,8 @@ class Hub:
         site = web.TCPSite(self._runner, host, port, ssl_context=context, backlog=1024)
         await site.start()
         self.started_at = time.monotonic()
-        chosen: int = self._runner.addresses[0][1]
-        return chosen
+        bound_port: int = self._runner.addresses[0][1]
+        return bound_port
 
     async def stop(self) -> None:
         for connection in list(self._connections.values()):
@@ -236,7 +242,7 @@ class Hub:
         try:
             peer = await self._admit(claim)
         except Refused as refusal:
-            self._refuse(refusal)
+            self._record_rejection(refusal)
             return web.Response(status=refusal.status, text=str(refusal))
         socket = web.WebSocketResponse(
             heartbeat=HEARTBEAT_SECONDS, timeout=CLOSE_SECONDS, max_msg_size=messages.MAX_REPORT_BYTES, compress=False
@@ -245,7 +251,7 @@ class Hub:
             return web.Response(status=400, text="this endpoint requires a WebSocket connection")
         await socket.prepare(request)
         connection = _Connection(peer, socket)
-        self._take_place(connection)
+        self._register_connection(connection)
         sender = asyncio.create_task(self._send(connection), name=f"directives to {peer}")
         try:
             await self._receive(connection)
@@ -253,17 +259,17 @@ class Hub:
             sender.cancel()
             if self._connections.get(peer.pod_uid) is connection:
                 del self._connections[peer.pod_uid]
-                self._changed(peer.job_uid)
+                self._on_change(peer.job_uid)
         return socket
 
-    def _take_place(self, connection: _Connection) -> None:
+    def _register_connection(self, connection: _Connection) -> None:
         """Register a pod's new connection and close its previous one, which is usually already dead."""
         uid = connection.peer.pod_uid
         previous = self._connections.get(uid)
         self._connections[uid] = connection
         if previous is not None:
             self._close(previous, CLOSE_REPLACED_CONNECTION, "replaced by a newer connection from the same pod")
-        self._changed(connection.peer.job_uid)
+        self._on_change(connection.peer.job_uid)
 
     async def _receive(self, connection: _Connection) -> None:
         socket, peer = connection.socket, connection.peer
@@ -272,16 +278,16 @@ class Hub:
             if self._connections.get(peer.pod_uid) is not connection:
                 return
             if message.type is aiohttp.WSMsgType.ERROR:
-                self._refuse(_unreadable(message.data, peer))
+                self._record_rejection(_build_frame_error(message.data, peer))
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
             data = message.data.encode() if isinstance(message.data, str) else message.data
             try:
                 self._check(peer)
-                self._take(connection, messages.decode_report(data), _estimate_memory_bytes(data))
+                self._store_report(connection, messages.decode_report(data), _estimate_memory_bytes(data))
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 await self._reject(
-                    connection, CLOSE_GARBAGE, Refused(400, "garbage", f"invalid report: {error}", str(peer))
+                    connection, CLOSE_MALFORMED, Refused(400, "garbage", f"invalid report: {error}", str(peer))
                 )
                 return
             except Refused as refusal:
@@ -291,32 +297,38 @@ class Hub:
             if delay := rate_limit.delay_seconds():
                 await asyncio.sleep(delay)
 
-    def _take(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
+    def _store_report(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
         peer = connection.peer
         # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
-            sentence = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
-            raise Refused(403, "wrong-incarnation", sentence, str(peer))
-        known = self._heard.get(peer.job_uid, {}).get(peer.pod_uid)
-        repeated = known is not None and known.report.boot == report.boot and report.sequence <= known.report.sequence
+            message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
+            raise Refused(403, "wrong-incarnation", message, str(peer))
+        previous = self._reports.get(peer.job_uid, {}).get(peer.pod_uid)
+        repeated = (
+            previous is not None and previous.report.boot == report.boot and report.sequence <= previous.report.sequence
+        )
         if not repeated:
-            self._reserve_memory(peer, memory_bytes - (known.memory_bytes if known else 0))
-            now, now_relevant = time.monotonic(), relevant(report)
-            steady_since = known.steady_since if known is not None and now - known.at <= FRESH_SECONDS else now
-            heard = _Heard(peer, report, now_relevant, now, steady_since, memory_bytes)
-            self._heard.setdefault(peer.job_uid, {})[peer.pod_uid] = heard
-            if known is None or known.relevant != now_relevant:
-                self._changed(peer.job_uid)
-        connection.wanted.set()
+            self._reserve_memory(peer, memory_bytes - (previous.memory_bytes if previous else 0))
+            now, triggers = time.monotonic(), extract_triggers(report)
+            stable_since = (
+                previous.stable_since
+                if previous is not None and now - previous.received_at <= MAX_REPORT_AGE_SECONDS
+                else now
+            )
+            received = _ReceivedReport(peer, report, triggers, now, stable_since, memory_bytes)
+            self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
+            if previous is None or previous.triggers != triggers:
+                self._on_change(peer.job_uid)
+        connection.send_requested.set()
 
     async def _send(self, connection: _Connection) -> None:
         """Send the latest directive to an agent after each of its reports and whenever the directive changes."""
         peer = connection.peer
         while True:
-            await connection.wanted.wait()
-            connection.wanted.clear()
+            await connection.send_requested.wait()
+            connection.send_requested.clear()
             current = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
-            if current is None or not self._may_direct():
+            if current is None or not self._is_leader():
                 continue
             try:
                 await connection.socket.send_bytes(current[1])
@@ -325,32 +337,32 @@ class Hub:
                 return
 
     async def _reject(self, connection: _Connection, code: int, refusal: Refused) -> None:
-        self._refuse(refusal)
+        self._record_rejection(refusal)
         await connection.socket.close(code=code, message=str(refusal).encode()[:120])
 
-    def _hang_up(self, pod_uid: str, why: str) -> None:
+    def _disconnect(self, pod_uid: str, reason: str) -> None:
         connection = self._connections.pop(pod_uid, None)
         if connection is not None:
-            self._close(connection, CLOSE_REFUSED, why)
+            self._close(connection, CLOSE_REFUSED, reason)
 
-    def _close(self, connection: _Connection, code: int, why: str) -> None:
+    def _close(self, connection: _Connection, code: int, reason: str) -> None:
         """Close a connection in the background, because a dead client never completes the closing handshake."""
-        task = asyncio.create_task(self._close_socket(connection.socket, code, why))
+        task = asyncio.create_task(self._close_socket(connection.socket, code, reason))
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
     @staticmethod
-    async def _close_socket(socket: web.WebSocketResponse, code: int, why: str) -> None:
-        await socket.close(code=code, message=why.encode()[:120])
+    async def _close_socket(socket: web.WebSocketResponse, code: int, reason: str) -> None:
+        await socket.close(code=code, message=reason.encode()[:120])
 
-    def _refuse(self, refusal: Refused) -> None:
+    def _record_rejection(self, refusal: Refused) -> None:
         """Count a rejected connection or report, and log it once per client and reason."""
-        self._refused(refusal.code)
+        self._on_rejection(refusal.code)
         key = (refusal.peer, refusal.code)
-        if key in self._said:
-            self._said.move_to_end(key)
+        if key in self._logged_rejections:
+            self._logged_rejections.move_to_end(key)
             return
-        while len(self._said) >= REFUSALS_KEPT:
-            self._said.popitem(last=False)
-        self._said[key] = None
+        while len(self._logged_rejections) >= MAX_LOGGED_REJECTIONS:
+            self._logged_rejections.popitem(last=False)
+        self._logged_rejections[key] = None
         log.warning("rejected agent %s (%s): %.500s", refusal.peer, refusal.code, refusal)

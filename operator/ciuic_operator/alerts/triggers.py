@@ -11,8 +11,8 @@ from typing import Any
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Condition, Failure, FailureRecord, JobStatus, State
-from ciuic_operator.core.model import Job, reached
-from ciuic_operator.core.status import held, seconds_since
+from ciuic_operator.core.model import Job, get_current_step
+from ciuic_operator.core.status import find_active_condition, seconds_since
 
 from .model import Alert
 
@@ -82,7 +82,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
     # The operator does not track the steps and checkpoints of a custom script.
     step, committed, restored = None, None, None
     if job.spec.training is not None:
-        step = reached(after)
+        step = get_current_step(after)
         committed = after.last_committed.step if after.last_committed is not None else 0
         restored = after.restored.step if after.restored is not None else 0
     failures = _find_consecutive_failures(after.failure_history)
@@ -112,7 +112,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
     if is_restarting(before) and not is_restarting(after):
         yield alert(kind=AlertKind.RESTARTING, resolved=True, quiet=True, message="")
     for kind in CONDITIONS:
-        previous, current = held(before, kind), held(after, kind)
+        previous, current = find_active_condition(before, kind), find_active_condition(after, kind)
         if current and (
             not previous
             or previous.reason != current.reason
@@ -148,7 +148,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
 def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
     """Yield a resolution for every alert of a deleted job that is still firing."""
     status, policy = job.status, job.spec.run_policy
-    kinds = [kind for kind in CONDITIONS if kind not in ONE_SHOT_KINDS and held(status, kind)]
+    kinds = [kind for kind in CONDITIONS if kind not in ONE_SHOT_KINDS and find_active_condition(status, kind)]
     if is_waiting(status):
         kinds.append(AlertKind.WAITING)
     if is_restarting(status):

@@ -21,8 +21,8 @@ from ciuic_operator.core.errors import (
     Forbidden,
     Invalid,
     KubeError,
-    Late,
     NotFound,
+    RequestTimeout,
     Unavailable,
 )
 from ciuic_operator.core.model import (
@@ -31,32 +31,32 @@ from ciuic_operator.core.model import (
     DeleteJob,
     DeletePod,
     EmitEvent,
-    GiveSlot,
     Job,
     Plan,
     PodBody,
+    PromoteSpare,
     World,
 )
 from ciuic_operator.kube.client import JsonObject
-from ciuic_operator.kube.events import Events
+from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.flow_control import FairSemaphore
 from ciuic_operator.kube.informer import Store
 from ciuic_operator.kube.objects import PodRecord
 from ciuic_operator.telemetry.metrics import Metrics
 
-from .creation_errors import Obstacles
-from .job_cache import Jobs
+from .creation_errors import CreationErrors
+from .job_cache import JobCache
 
 log = logging.getLogger(__name__)
 
 TRANSITION_SECONDS = 1.0
 """Non-urgent status writes for a job are at least this far apart, so that a flapping reason cannot flood the API server."""
 PROGRESS_SECONDS = 5.0
-JOBS_PER_SECOND = 20.0
+PROGRESS_WRITES_PER_SECOND = 20.0
 """Status writes that only report training progress are limited to this rate across all jobs."""
-CREATED_AT_ONCE = 32
+MAX_CONCURRENT_CREATIONS = 32
 """Concurrent pod creations across all jobs are limited to half of the API request limit, leaving capacity for other calls."""
-CREATING_SECONDS = 30.0
+CREATION_BUDGET_SECONDS = 30.0
 """One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
 
 PROGRESS_FIELDS = (
@@ -83,14 +83,14 @@ PERSISTED_FIELDS = ("attempt", "ranks_started", "next_incarnation")
 """Changes to these status fields are always written before any action runs, even if the plan is not urgent."""
 
 
-class Calls(Protocol):
+class ExecutorClient(Protocol):
     """The executor needs this subset of the Kubernetes client."""
 
     async def get_job(self, namespace: str, name: str) -> JsonObject: ...
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject: ...
     async def delete_job(self, namespace: str, name: str, uid: str) -> None: ...
     async def get_pod(self, namespace: str, name: str) -> PodRecord: ...
-    async def create_pod(self, namespace: str, body: PodBody, patient: bool) -> PodRecord: ...
+    async def create_pod(self, namespace: str, body: PodBody, wait_for_admission: bool) -> PodRecord: ...
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord: ...
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
 
@@ -105,17 +105,17 @@ class _CreationBatch:
     errors: list[KubeError] = field(default_factory=list)
 
 
-class Execute:
+class Executor:
     def __init__(
         self,
         *,
-        kube: Calls,
-        jobs: Jobs,
+        kube: ExecutorClient,
+        jobs: JobCache,
         pods: Store[PodRecord],
         render: Callable[[Job, int, int], PodBody],
         publish: Callable[[str, Mapping[str, Directive]], None],
-        obstacles: Obstacles,
-        events: Events,
+        creation_errors: CreationErrors,
+        events: EventRecorder,
         metrics: Metrics,
         persisted: Callable[[Job], None],
         clock: Callable[[], float] = time.monotonic,
@@ -126,13 +126,13 @@ class Execute:
         self._render = render
         """This callback builds a pod manifest from a job, a slot and an incarnation."""
         self._publish = publish
-        self._obstacles = obstacles
+        self._creation_errors = creation_errors
         self._events = events
         self._metrics = metrics
         self._persisted = persisted
         """This callback receives each job with its persisted status, possibly more than once."""
         self._clock = clock
-        self._creating = FairSemaphore(CREATED_AT_ONCE)
+        self._creating = FairSemaphore(MAX_CONCURRENT_CREATIONS)
         self._running: set[str] = set()
         """The jobs with these UIDs are neither finished nor suspended."""
         self._written_at: dict[str, float] = {}
@@ -147,22 +147,22 @@ class Execute:
             self._running.discard(job.uid)
         else:
             self._running.add(job.uid)
-        due_in = self._due_in(job, plan)
+        due_in = self._seconds_until_write(job, plan)
         changed = plan.status != job.status
         write = changed and due_in <= 0
         if write:
             await self._write(job, version, plan.status)
         elif any(isinstance(action, CreatePod) for action in plan.actions):
-            await self._confirm(job)
+            await self._confirm_job_exists(job)
         # Publish first, so that stopping old ranks does not wait for thousands of pods to be created.
         self._publish(job.uid, plan.directives)
-        errors = await self._act(job, plan.actions)
+        errors = await self._run_actions(job, plan.actions)
         if errors:
             raise errors[0]
         if changed and not write:
             return min(plan.recheck_after, due_in)
-        moving = plan.status.state not in TERMINAL and any(agent.connected for agent in world.agents.values())
-        return min(plan.recheck_after, self._progress_seconds()) if moving else plan.recheck_after
+        active = plan.status.state not in TERMINAL and any(agent.connected for agent in world.agents.values())
+        return min(plan.recheck_after, self._progress_seconds()) if active else plan.recheck_after
 
     def forget(self, job_uid: str) -> None:
         self._written_at.pop(job_uid, None)
@@ -171,17 +171,17 @@ class Execute:
     # ---- persist
 
     def _progress_seconds(self) -> float:
-        return max(PROGRESS_SECONDS, len(self._running) / JOBS_PER_SECOND)
+        return max(PROGRESS_SECONDS, len(self._running) / PROGRESS_WRITES_PER_SECOND)
 
-    def _due_in(self, job: Job, plan: Plan) -> float:
+    def _seconds_until_write(self, job: Job, plan: Plan) -> float:
         """Return the seconds until a changed job status should be written. Zero or less means now."""
         if plan.urgent or any(getattr(plan.status, f) != getattr(job.status, f) for f in PERSISTED_FIELDS):
             return 0.0
         if any(isinstance(action, DeletePod) for action in plan.actions):
             return 0.0  # Deleting a pod also discards its agent's last report.
-        pause = TRANSITION_SECONDS if is_transition(job.status, plan.status) else self._progress_seconds()
+        interval = TRANSITION_SECONDS if is_transition(job.status, plan.status) else self._progress_seconds()
         # Count from startup, or all jobs would be written at the same time, before their agents have reconnected.
-        return self._written_at.get(job.uid, self._started_at) + pause - self._clock()
+        return self._written_at.get(job.uid, self._started_at) + interval - self._clock()
 
     async def _write(self, job: Job, version: str, status: JobStatus) -> None:
         try:
@@ -191,13 +191,13 @@ class Execute:
         finally:
             # Failed writes count too. The reconcile loop retries them with its own backoff.
             self._written_at[job.uid] = self._clock()
-        self._jobs.accept(body)
-        self._metrics.status_written(job.status, status)
+        self._jobs.update(body)
+        self._metrics.record_status_write(job.status, status)
         self._persisted(replace(job, status=status))
         if "deletionTimestamp" in body["metadata"] and not job.deleting:
             raise Conflict(f"job {job.namespace}/{job.name} is being deleted")
 
-    async def _confirm(self, job: Job) -> None:
+    async def _confirm_job_exists(self, job: Job) -> None:
         """Raise Conflict if the job was deleted or recreated. This guards pod creation when no status write precedes it."""
         try:
             body = await self._kube.get_job(job.namespace, job.name)
@@ -209,12 +209,12 @@ class Execute:
 
     # ---- act
 
-    async def _act(self, job: Job, actions: tuple[Action, ...]) -> list[KubeError]:
+    async def _run_actions(self, job: Job, actions: tuple[Action, ...]) -> list[KubeError]:
         """Run the actions concurrently and return the API errors of those that failed."""
         creations = deque(action for action in actions if isinstance(action, CreatePod))
-        batch = _CreationBatch(creations, deadline=self._clock() + CREATING_SECONDS)
+        batch = _CreationBatch(creations, deadline=self._clock() + CREATION_BUDGET_SECONDS)
         # Each worker queues one pod at a time, so the jobs of one namespace also take turns.
-        workers = [self._create_pods(job, batch) for _ in range(min(len(creations), CREATED_AT_ONCE))]
+        workers = [self._create_pods(job, batch) for _ in range(min(len(creations), MAX_CONCURRENT_CREATIONS))]
         others = [self._run_action(job, action) for action in actions if not isinstance(action, CreatePod)]
         results = await asyncio.gather(*workers, *others, return_exceptions=True)
         errors = batch.errors
@@ -225,10 +225,10 @@ class Execute:
                 raise result
         return errors
 
-    async def _run_action(self, job: Job, action: GiveSlot | DeletePod | EmitEvent | DeleteJob) -> None:
+    async def _run_action(self, job: Job, action: PromoteSpare | DeletePod | EmitEvent | DeleteJob) -> None:
         match action:
-            case GiveSlot():
-                await self._give_slot(job, action)
+            case PromoteSpare():
+                await self._promote_spare(job, action)
             case DeletePod():
                 await self._delete_pod(job, action)
             case EmitEvent():
@@ -251,55 +251,55 @@ class Execute:
     def _record_refusal(self, job: Job, batch: _CreationBatch, message: str) -> None:
         """Stop the batch: its pods share one template and one quota, so the rest would be refused too."""
         batch.refused = True
-        self._obstacles.refuse(job.uid, message)
+        self._creation_errors.set_rejection(job.uid, message)
 
     async def _create_pod(self, job: Job, action: CreatePod, batch: _CreationBatch) -> None:
         name = pod_name(job.name, action.slot, action.incarnation)
         try:
             body = self._render(job, action.slot, action.incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            why = error if isinstance(error, ValueError) else repr(error)
-            words = f"spec.podTemplate is invalid ({why}); correct it while the job is suspended"
-            self._record_refusal(job, batch, words)
-            raise Invalid(f"cannot build the pod manifest: {words}", words) from error
+            detail = error if isinstance(error, ValueError) else repr(error)
+            message = f"spec.podTemplate is invalid ({detail}); correct it while the job is suspended"
+            self._record_refusal(job, batch, message)
+            raise Invalid(f"cannot build the pod manifest: {message}", message) from error
         try:
-            record = await self._kube.create_pod(job.namespace, body, patient=action.slot != SPARE)
+            record = await self._kube.create_pod(job.namespace, body, wait_for_admission=action.slot != SPARE)
         except AlreadyExists:
             record = await self._kube.get_pod(job.namespace, name)
             if record.owner != job.uid:
-                self._obstacles.name_taken(job.uid, name)
+                self._creation_errors.record_name_conflict(job.uid, name)
                 return
         except (Forbidden, Invalid, Unavailable) as error:
             # The server's message names the quota, policy or webhook at fault. Removing the pod name keeps it stable.
-            words = error.words.replace(f'"{name}" ', "")
-            if isinstance(error, Late):
-                words = "pod creation timed out; check for a slow admission webhook"
+            message = error.server_message.replace(f'"{name}" ', "")
+            if isinstance(error, RequestTimeout):
+                message = "pod creation timed out; check for a slow admission webhook"
             if action.slot == SPARE:
-                self._record_refusal(job, batch, words or str(error))
+                self._record_refusal(job, batch, message or str(error))
                 return  # Training does not depend on a spare, so do not make the reconcile loop back off.
-            if words:
-                self._record_refusal(job, batch, words)
-                raise type(error)(f"the API server rejected a pod: {words}", words) from error
+            if message:
+                self._record_refusal(job, batch, message)
+                raise type(error)(f"the API server rejected a pod: {message}", message) from error
             raise
         if not batch.refused:
-            self._obstacles.refuse(job.uid, "")
+            self._creation_errors.set_rejection(job.uid, "")
         # Cache the pod now, or the next pass would create a duplicate.
-        self._pods.learn(record)
+        self._pods.update_from_response(record)
 
-    async def _give_slot(self, job: Job, action: GiveSlot) -> None:
+    async def _promote_spare(self, job: Job, action: PromoteSpare) -> None:
         """Promote a spare pod by updating its slot and incarnation labels, before its agent receives the slot."""
         labels = {LABEL_SLOT: slot_label(action.slot), LABEL_INCARNATION: str(action.incarnation)}
         try:
-            self._pods.learn(await self._kube.label_pod(job.namespace, action.name, action.uid, labels))
+            self._pods.update_from_response(await self._kube.label_pod(job.namespace, action.name, action.uid, labels))
         except NotFound:
-            self._pods.gone(action.uid)
+            self._pods.remove(action.uid)
 
     async def _delete_pod(self, job: Job, action: DeletePod) -> None:
         try:
             await self._kube.delete_pod(job.namespace, action.name, action.uid, action.grace_seconds)
-            log.info("%s/%s: pod %s deleted: %s", job.namespace, job.name, action.name, action.why)
+            log.info("%s/%s: pod %s deleted: %s", job.namespace, job.name, action.name, action.message)
         except (NotFound, Conflict):
-            self._pods.gone(action.uid)
+            self._pods.remove(action.uid)
 
     async def _delete_job(self, job: Job) -> None:
         try:

@@ -32,48 +32,48 @@ class NoDiffBase(kopf.DiffBaseStorage):  # type: ignore[misc]
         return None
 
 
-async def job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None:
+async def on_job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None:
     reconciler: Reconciler = memo.reconciler
     body = event["object"]
     if event["type"] == "DELETED":
-        reconciler.job_gone(body["metadata"]["uid"])
+        reconciler.on_job_deleted(body["metadata"]["uid"])
     else:
-        reconciler.job_seen(body, from_stream=True)
+        reconciler.on_job_updated(body, from_stream=True)
 
 
-def registry(kubeconfig: str | None) -> kopf.OperatorRegistry:
+def build_registry(kubeconfig: str | None) -> kopf.OperatorRegistry:
     """Register the job event handler and the login handler, which kopf calls again whenever its credentials are rejected."""
     handlers = kopf.OperatorRegistry()
-    kopf.on.event(GROUP, VERSION, PLURAL, id="job_event", registry=handlers)(job_event)
-    login = service_account if kubeconfig is None else kopf.login_with_kubeconfig
+    kopf.on.event(GROUP, VERSION, PLURAL, id="job_event", registry=handlers)(on_job_event)
+    login = login_with_service_account if kubeconfig is None else kopf.login_with_kubeconfig
     kopf.on.login(id="login", registry=handlers)(login)
     return handlers
 
 
-def service_account(**kwargs: Any) -> kopf.ConnectionInfo | None:
+def login_with_service_account(**kwargs: Any) -> kopf.ConnectionInfo | None:
     """Log kopf in with the service account, using the API server's IP address so that cluster DNS is not required."""
-    found = kopf.login_with_service_account(**kwargs)
-    if found is None:
+    connection = kopf.login_with_service_account(**kwargs)
+    if connection is None:
         return None
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    return dataclasses.replace(found, server=f"https://{address}")
+    return dataclasses.replace(connection, server=f"https://{address}")
 
 
-def settings() -> kopf.OperatorSettings:
-    chosen = kopf.OperatorSettings()
-    chosen.peering.standalone = True
-    chosen.posting.enabled = False
-    chosen.scanning.disabled = True
-    chosen.watching.server_timeout = 290
-    chosen.watching.connect_timeout = 10
-    chosen.watching.reconnect_backoff = 1
-    chosen.watching.chunk_size = LIST_PAGE_SIZE
-    chosen.queueing.idle_timeout = 0.1  # An idle worker keeps the last body of its job in memory.
-    chosen.persistence.diffbase_storage = NoDiffBase()
-    chosen.networking.request_timeout = 30
-    chosen.networking.connect_timeout = 5
-    chosen.networking.error_backoffs = [0.5, 1, 2, 4, 8, 15]
-    chosen.process.ultimate_exiting_timeout = 25
+def build_settings() -> kopf.OperatorSettings:
+    config = kopf.OperatorSettings()
+    config.peering.standalone = True
+    config.posting.enabled = False
+    config.scanning.disabled = True
+    config.watching.server_timeout = 290
+    config.watching.connect_timeout = 10
+    config.watching.reconnect_backoff = 1
+    config.watching.chunk_size = LIST_PAGE_SIZE
+    config.queueing.idle_timeout = 0.1  # An idle worker keeps the last body of its job in memory.
+    config.persistence.diffbase_storage = NoDiffBase()
+    config.networking.request_timeout = 30
+    config.networking.connect_timeout = 5
+    config.networking.error_backoffs = [0.5, 1, 2, 4, 8, 15]
+    config.process.ultimate_exiting_timeout = 25
     logging.getLogger("kopf").setLevel(logging.WARNING)
-    return chosen
+    return config

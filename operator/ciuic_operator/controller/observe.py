@@ -12,7 +12,7 @@ from datetime import datetime
 
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.errors import KubeError, NotFound
-from ciuic_operator.core.model import Agent, Fleet, Job, Node, Pod, World
+from ciuic_operator.core.model import Agent, Job, NamespaceHealth, Node, Pod, World
 from ciuic_operator.core.receivers import Receiver
 from ciuic_operator.kube.client import JobKey, PodEvent
 from ciuic_operator.kube.informer import Store
@@ -20,21 +20,21 @@ from ciuic_operator.kube.objects import NodeRecord, PodRecord
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.recovery.backoff import count_failing_jobs
 
-from .creation_errors import Obstacles
-from .job_cache import Jobs
-from .parse_job import Parsed
+from .creation_errors import CreationErrors
+from .job_cache import JobCache
+from .parse_job import ParsedJob
 
 log = logging.getLogger(__name__)
 
-OWNER_SECONDS = 5.0
+OWNER_TTL_SECONDS = 5.0
 """The result that a checkpoint run's owner still exists is cached for this long. A negative result never expires."""
 
-FLEET_SECONDS = 1.0
+NAMESPACE_HEALTH_TTL_SECONDS = 1.0
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
-HELD_UP_SECONDS = 8.0
+EVENT_POLL_SECONDS = 8.0
 """The events of a scheduled pod that has not started are polled at this interval."""
-GETS_ON = frozenset({"Pulling", "Pulled", "Created", "Started"})
-WARNING_SECONDS = 150.0
+PROGRESS_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started"})
+WARNING_TTL_SECONDS = 150.0
 """A pod warning event expires after this long. The kubelet repeats it at least every two minutes while the problem lasts."""
 
 
@@ -57,23 +57,23 @@ class _OwnerLookup:
     checked_at: float
 
 
-class Observe:
+class Observer:
     def __init__(
         self,
         *,
-        jobs: Jobs,
+        jobs: JobCache,
         pods: Store[PodRecord],
         nodes: Store[NodeRecord],
         agents: Callable[[str], Mapping[str, Agent]],
-        hub_seconds: Callable[[], float],
+        server_uptime: Callable[[], float],
         list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
         read_pod: Callable[[str, str], Awaitable[PodRecord]],
         pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
-        obstacles: Obstacles,
+        creation_errors: CreationErrors,
         cluster: str,
         receivers: tuple[Receiver, ...],
         max_correlated_backoff_seconds: int,
-        hub: str,
+        server_identity: str,
         secret: bytes,
         now: Callable[[], datetime],
         clock: Callable[[], float] = time.monotonic,
@@ -82,22 +82,22 @@ class Observe:
         self._pods = pods
         self._nodes = nodes
         self._agents = agents
-        self._hub_seconds = hub_seconds
+        self._server_uptime = server_uptime
         self._list_jobs = list_jobs
         self._read_pod = read_pod
         self._pod_events = pod_events
-        self._obstacles = obstacles
+        self._creation_errors = creation_errors
         self._cluster = cluster
         self._receivers = receivers
         self._max_correlated_backoff_seconds = max_correlated_backoff_seconds
-        self._hub = hub
+        self._server_identity = server_identity
         self._secret = secret
         self._now = now
         self._clock = clock
-        self._fleet_known: tuple[dict[str, Fleet], float] | None = None
+        self._health_cache: tuple[dict[str, NamespaceHealth], float] | None = None
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
-        self._asked: dict[str, tuple[dict[str, str], float]] = {}
+        self._warning_cache: dict[str, tuple[dict[str, str], float]] = {}
         """This caches the pod startup warnings of each job, with the time when they were fetched."""
 
     async def __call__(self, uid: str) -> Observation | None:
@@ -105,56 +105,56 @@ class Observe:
         parsed = self._jobs.get(uid)
         if parsed is None:
             return None
-        labeled = self._pods.by("job", (parsed.job.namespace, parsed.job.name))
+        labeled = self._pods.by_index("job", (parsed.job.namespace, parsed.job.name))
         owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
         pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
-        heard = self._agents(uid)
+        agents = self._agents(uid)
         world = World(
             now=self._now(),
             job=parsed.job,
             pods=pods,
-            agents={pod.uid: heard[pod.uid] for pod in pods if pod.uid in heard},
-            nodes=self._nodes_of(pods, parsed.job.status),
-            fleet=self._fleet(parsed.job.namespace),
+            agents={pod.uid: agents[pod.uid] for pod in pods if pod.uid in agents},
+            nodes=self._get_job_nodes(pods, parsed.job.status),
+            namespace_health=self._get_namespace_health(parsed.job.namespace),
             max_correlated_backoff_seconds=self._max_correlated_backoff_seconds,
             cluster=self._cluster,
             receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
-            refused=self._obstacles.refused(uid),
-            hub=self._hub,
+            pod_rejection=self._creation_errors.get_rejection(uid),
+            server_identity=self._server_identity,
             secret=self._secret,
-            hub_started_seconds_ago=self._hub_seconds(),
+            server_uptime_seconds=self._server_uptime(),
         )
         world = replace(
             world,
             free_nodes=self._free_nodes(world),
             owner_alive=await self._owner_alive(world),
             foreign_pods=await self._foreign_pods(parsed.job),
-            held_up=await self._held_up(world),
+            startup_warnings=await self._fetch_startup_warnings(world),
         )
         return Observation(
             world=world,
             version=parsed.version,
-            unreadable=_unreadable(parsed, world),
+            unreadable=_find_blocking_parse_error(parsed, world),
             status_unreadable=bool(parsed.status_unreadable),
         )
 
     def forget(self, job_uid: str) -> None:
         """Drop the cached lookups of a deleted job."""
         self._owners.pop(job_uid, None)
-        self._asked.pop(job_uid, None)
+        self._warning_cache.pop(job_uid, None)
 
-    def _nodes_of(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
+    def _get_job_nodes(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
         """Return the nodes that run the job's pods and the nodes that it excludes because they are terminating."""
         names = {pod.node for pod in pods if pod.node is not None}
         names |= {entry.node for entry in status.excluded_nodes if entry.terminating}
-        return {name: record.node for name in names for record in self._nodes.by("name", name)}
+        return {name: record.node for name in names for record in self._nodes.by_index("name", name)}
 
-    def _fleet(self, namespace: str) -> Fleet:
+    def _get_namespace_health(self, namespace: str) -> NamespaceHealth:
         """Count the active and failing jobs in a namespace. This scans all jobs, so the result is cached for a second."""
-        if self._fleet_known is None or self._clock() - self._fleet_known[1] >= FLEET_SECONDS:
-            fleets = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
-            self._fleet_known = fleets, self._clock()
-        return self._fleet_known[0].get(namespace, Fleet())
+        if self._health_cache is None or self._clock() - self._health_cache[1] >= NAMESPACE_HEALTH_TTL_SECONDS:
+            health = count_failing_jobs((parsed.job for parsed in self._jobs.all()), self._now())
+            self._health_cache = health, self._clock()
+        return self._health_cache[0].get(namespace, NamespaceHealth())
 
     def _free_nodes(self, world: World) -> dict[str, Node]:
         if not needs_free_nodes(world):
@@ -166,78 +166,80 @@ class Observe:
             if node.ready
             and not node.unreachable
             and not node.cordoned
-            and not node.leaving
-            and not self._is_taken(node.name)
+            and not node.termination_taint
+            and not self._is_occupied(node.name)
         }
 
-    def _is_taken(self, node: str) -> bool:
+    def _is_occupied(self, node: str) -> bool:
         """Return whether any DeepSeekJob has an unfinished pod on the node."""
-        managed = filter(self._jobs.is_managed, self._pods.by("node", node))
+        managed = filter(self._jobs.is_managed, self._pods.by_index("node", node))
         return any(record.pod.phase not in ("Succeeded", "Failed") for record in managed)
 
     async def _owner_alive(self, world: World) -> bool | None:
         """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not checked."""
-        agent = world.heard.get(0)
+        agent = world.slot_agents.get(0)
         run = agent.report.run if agent is not None else None
         owner = run.owner if run is not None else None
         if owner is None or owner.uid == world.job.uid or owner.cluster != world.cluster:
             return None
-        if (known := self._owners.get(world.job.uid)) is not None:
-            recent = self._clock() - known.checked_at < OWNER_SECONDS
-            if known.uid == owner.uid and (recent or not known.alive):
-                return known.alive
+        if (cached := self._owners.get(world.job.uid)) is not None:
+            recent = self._clock() - cached.checked_at < OWNER_TTL_SECONDS
+            if cached.uid == owner.uid and (recent or not cached.alive):
+                return cached.alive
             if recent:
                 return None  # An agent that keeps naming new owners must not cause a list call for each one.
         _, keys = await self._list_jobs()
-        pods = [one.pod for one in self._pods.by("job", (owner.namespace, owner.name)) if one.owner == owner.uid]
+        pods = [
+            entry.pod for entry in self._pods.by_index("job", (owner.namespace, owner.name)) if entry.owner == owner.uid
+        ]
         # A deleted job's pods may still save its last checkpoint.
-        ending = any(not self._holds_its_name_alone(pod) for pod in pods)
-        alive = ending or any(key.uid == owner.uid for key in keys)
+        terminating = any(not self._is_defunct(pod) for pod in pods)
+        alive = terminating or any(key.uid == owner.uid for key in keys)
         self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self._clock())
         return alive
 
-    async def _held_up(self, world: World) -> dict[str, str]:
+    async def _fetch_startup_warnings(self, world: World) -> dict[str, str]:
         """Return the latest warning event of the first pod that fails to start, by pod UID. Others usually share its cause."""
         job = world.job
-        pod = next((pod for _, pod in sorted(world.current.items()) if _does_not_start(pod, world.now)), None)
+        pod = next((pod for _, pod in sorted(world.current_pods.items()) if _is_stuck_starting(pod, world.now)), None)
         if pod is None:
-            self._asked.pop(job.uid, None)
+            self._warning_cache.pop(job.uid, None)
             return {}
-        known = self._asked.get(job.uid)
-        if known is not None and self._clock() - known[1] < HELD_UP_SECONDS:
-            return known[0]
+        cached = self._warning_cache.get(job.uid)
+        if cached is not None and self._clock() - cached[1] < EVENT_POLL_SECONDS:
+            return cached[0]
         try:
             events = await self._pod_events(job.namespace, pod.uid)
         except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
             log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
-            self._asked[job.uid] = (known[0] if known is not None else {}), self._clock()
-            return self._asked[job.uid][0]
+            self._warning_cache[job.uid] = (cached[0] if cached is not None else {}), self._clock()
+            return self._warning_cache[job.uid][0]
         warning = _newest_warning(events, world.now)
-        found = {pod.uid: warning} if warning else {}
-        self._asked[job.uid] = found, self._clock()
-        return found
+        warnings = {pod.uid: warning} if warning else {}
+        self._warning_cache[job.uid] = warnings, self._clock()
+        return warnings
 
     async def _foreign_pods(self, job: Job) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
-        others = [r.pod for r in self._pods.by("job", (job.namespace, job.name)) if r.owner != job.uid]
-        foreign = {pod.name for pod in others if not self._holds_its_name_alone(pod)}
-        for name in sorted(self._obstacles.taken(job.uid) - foreign):
+        others = [r.pod for r in self._pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
+        foreign = {pod.name for pod in others if not self._is_defunct(pod)}
+        for name in sorted(self._creation_errors.get_name_conflicts(job.uid) - foreign):
             try:
                 pod = await self._read_pod(job.namespace, name)
             except NotFound:
-                self._obstacles.name_free(job.uid, name)
+                self._creation_errors.clear_name_conflict(job.uid, name)
                 continue
-            if pod.owner == job.uid or self._holds_its_name_alone(pod.pod):
-                self._obstacles.name_free(job.uid, name)
+            if pod.owner == job.uid or self._is_defunct(pod.pod):
+                self._creation_errors.clear_name_conflict(job.uid, name)
             else:
                 foreign.add(name)
         return tuple(sorted(foreign))
 
-    def _holds_its_name_alone(self, pod: Pod) -> bool:
+    def _is_defunct(self, pod: Pod) -> bool:
         """Return whether a pod has finished or is stuck terminating on a lost node, so that a job need not wait for it."""
         if pod.phase in ("Succeeded", "Failed"):
             return True
-        nodes = [record.node for record in self._nodes.by("name", pod.node)] if pod.node is not None else []
+        nodes = [record.node for record in self._nodes.by_index("name", pod.node)] if pod.node is not None else []
         return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)
 
 
@@ -246,22 +248,22 @@ def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
     dated = [
         (event.last_timestamp, event.type == "Warning", event)
         for event in events
-        if event.last_timestamp is not None and (event.type == "Warning" or event.reason in GETS_ON)
+        if event.last_timestamp is not None and (event.type == "Warning" or event.reason in PROGRESS_REASONS)
     ]
     if not dated:
         return ""
-    at, is_warning, newest = max(dated, key=lambda one: one[:2])
-    holds = is_warning and (now - at).total_seconds() < WARNING_SECONDS
-    return f"{newest.reason}: {newest.message}" if holds else ""
+    at, is_warning, newest = max(dated, key=lambda entry: entry[:2])
+    is_current = is_warning and (now - at).total_seconds() < WARNING_TTL_SECONDS
+    return f"{newest.reason}: {newest.message}" if is_current else ""
 
 
-def _does_not_start(pod: Pod, now: datetime) -> bool:
+def _is_stuck_starting(pod: Pod, now: datetime) -> bool:
     """Return whether a scheduled pod is slow to start and its status gives no reason."""
-    waits = pod.phase == "Pending" and pod.node is not None and pod.waiting_reason in STARTING_REASONS
-    return waits and pod.created_at is not None and (now - pod.created_at).total_seconds() > HELD_UP_SECONDS
+    is_waiting = pod.phase == "Pending" and pod.node is not None and pod.waiting_reason in STARTING_REASONS
+    return is_waiting and pod.created_at is not None and (now - pod.created_at).total_seconds() > EVENT_POLL_SECONDS
 
 
-def _unreadable(parsed: Parsed, world: World) -> str:
+def _find_blocking_parse_error(parsed: ParsedJob, world: World) -> str:
     if parsed.status_unreadable:
         return parsed.status_unreadable
     # The planner can report the error for a new job, but it must not manage existing pods with a placeholder spec.

@@ -22,7 +22,7 @@ from ciuic_api.status.job import JobStatus
 from ciuic_operator.core.model import Job
 
 Problem = tuple[Reason, str]
-MOST_AVOIDED = 64
+MAX_EXCLUDED_NODES = 64
 NO_IMAGE = (
     "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
     " administrator to set the chart value trainerImage"
@@ -32,7 +32,7 @@ PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Parsed:
+class ParsedJob:
     job: Job
     version: str
     """The job was parsed from this resourceVersion."""
@@ -42,7 +42,7 @@ class Parsed:
     """If this error message is not empty, the status could not be parsed. Overwriting it would reset the job's history."""
 
 
-def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
+def parse(body: Mapping[str, Any], default_image: str = "") -> ParsedJob:
     meta = body["metadata"]
     labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     namespace, name = str(meta["namespace"]), str(meta["name"])
@@ -54,7 +54,7 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
     try:
         status = JobStatus.model_validate(body.get("status") or {})
     except ValidationError as error:
-        status_unreadable = sentence("status", error)
+        status_unreadable = format_validation_error("status", error)
         problems.append((Reason.INVALID_SPEC, status_unreadable))
     pod_errors = find_pod_errors(spec)
     if spec.image is None and not pod_errors:
@@ -64,21 +64,21 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
         else:
             pod_errors.append(NO_IMAGE)
     if not spec_unreadable:
-        checkpoint, problem = _checkpoint(spec, annotations, namespace, name)
+        checkpoint, problem = _resolve_checkpoint(spec, annotations, namespace, name)
         spec = spec.model_copy(update={"checkpoint": checkpoint})
         problems += [problem] if problem else []
-        if (path := _in_s3(spec)) and (checkpoint is None or checkpoint.path is None):
-            told = f"reading {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
-            problems.append((Reason.INVALID_SPEC, told))
+        if (path := _find_s3_input(spec)) and (checkpoint is None or checkpoint.path is None):
+            message = f"reading {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
+            problems.append((Reason.INVALID_SPEC, message))
     problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
     pod_error = " | ".join(pod_errors)
     if pod_error:
         problems.append((Reason.INVALID_SPEC, pod_error))
-    elif problem := _devices(spec):
+    elif problem := _check_device_count(spec):
         problems.append(problem)
-    avoid_nodes, problem = _avoid_nodes(annotations)
+    avoid_nodes, problem = _parse_avoid_nodes(annotations)
     problems += [problem] if problem else []
-    watchdog, problem = _watchdog(spec, labels)
+    watchdog, problem = _resolve_watchdog(spec, labels)
     problems += [problem] if problem else []
     job = Job(
         namespace=namespace,
@@ -91,12 +91,12 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
         watchdog=watchdog,
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
-        restart_asked=annotations.get(names.ANNOTATION_RESTART, "")[:64],
+        restart_request=annotations.get(names.ANNOTATION_RESTART, "")[:64],
         deleting="deletionTimestamp" in meta,
         problems=tuple(problems),
         pod_error=pod_error,
     )
-    return Parsed(
+    return ParsedJob(
         job=job,
         version=str(meta["resourceVersion"]),
         spec_unreadable=spec_unreadable,
@@ -104,7 +104,7 @@ def parse(body: Mapping[str, Any], default_image: str = "") -> Parsed:
     )
 
 
-def parse_without_spec(body: Mapping[str, Any], message: str) -> Parsed:
+def parse_without_spec(body: Mapping[str, Any], message: str) -> ParsedJob:
     """Parse only a job's identity and status, and mark its spec as unreadable with the given message."""
     metadata = {**body["metadata"], "labels": {}, "annotations": {}}
     parsed = parse({"metadata": metadata, "status": body.get("status"), "spec": {}})
@@ -119,16 +119,16 @@ def _parse_spec(raw_spec: Any) -> tuple[JobSpec, str]:
     try:
         return JobSpec.model_validate(raw_spec), ""
     except ValidationError as error:
-        return PLACEHOLDER, sentence("spec", error)
+        return PLACEHOLDER, format_validation_error("spec", error)
 
 
-def sentence(root: str, error: ValidationError) -> str:
+def format_validation_error(root: str, error: ValidationError) -> str:
     """Format the first validation error as a message with the field, its value, the problem and the remedy."""
     first = error.errors(include_url=False)[0]
     field = ".".join([root, *(str(part) for part in first["loc"])])
     more = f" (and {error.error_count() - 1} more)" if error.error_count() > 1 else ""
-    wrong = first["msg"].removeprefix("Value error, ")
-    wrong = wrong[:1].lower() + wrong[1:]
+    detail = first["msg"].removeprefix("Value error, ")
+    detail = detail[:1].lower() + detail[1:]
     if first["type"] == "missing":
         return f"{field} is missing{more}; add it and apply the job again"
     if first["type"] == "extra_forbidden":
@@ -139,31 +139,31 @@ def sentence(root: str, error: ValidationError) -> str:
     remedy = "change it and apply the job again"
     if root == "status":
         remedy = "the operator does not manage this job until an administrator corrects its status"
-    return f"{field} is {value}: {wrong}{more}; {remedy}"
+    return f"{field} is {value}: {detail}{more}; {remedy}"
 
 
-def _checkpoint(
+def _resolve_checkpoint(
     spec: JobSpec, annotations: Mapping[str, str], namespace: str, name: str
 ) -> tuple[Checkpoint | None, Problem | None]:
     """Apply the checkpoint path annotation and the default run name. Return the checkpoint settings and any error."""
-    key, given = names.ANNOTATION_CHECKPOINT_PATH, annotations.get(names.ANNOTATION_CHECKPOINT_PATH)
+    key, path = names.ANNOTATION_CHECKPOINT_PATH, annotations.get(names.ANNOTATION_CHECKPOINT_PATH)
     checkpoint = spec.checkpoint
     problem: str | None = None
-    if given is not None:
+    if path is not None:
         if spec.command is not None and checkpoint is None:
             problem = (
-                f"annotation {key} is {given!r} but a custom script also needs checkpoint.memory.sizeLimit; set it to"
+                f"annotation {key} is {path!r} but a custom script also needs checkpoint.memory.sizeLimit; set it to"
                 " 3 times the checkpoint size of one pod, for example 24Gi"
             )
-        elif not re.fullmatch(S3_URI_PATTERN, given):
-            problem = f"annotation {key} is {given!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts"
-        elif checkpoint is not None and checkpoint.path not in (None, given):
+        elif not re.fullmatch(S3_URI_PATTERN, path):
+            problem = f"annotation {key} is {path!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts"
+        elif checkpoint is not None and checkpoint.path not in (None, path):
             problem = (
-                f"annotation {key} is {given!r} but spec.checkpoint.path is {checkpoint.path!r};"
+                f"annotation {key} is {path!r} but spec.checkpoint.path is {checkpoint.path!r};"
                 " make them equal or remove one of the two"
             )
         else:
-            checkpoint = (checkpoint or Checkpoint()).model_copy(update={"path": given})
+            checkpoint = (checkpoint or Checkpoint()).model_copy(update={"path": path})
     if problem is not None:
         return checkpoint, (Reason.INVALID_SPEC, problem)
     if checkpoint is not None and checkpoint.run is None:
@@ -171,7 +171,7 @@ def _checkpoint(
     return checkpoint, None
 
 
-def _devices(spec: JobSpec) -> Problem | None:
+def _check_device_count(spec: JobSpec) -> Problem | None:
     """Return an error if the pod requests more devices than it has ranks, because the built-in trainer uses one per rank."""
     resource = spec.vendor.resource
     limits = find_trainer_container(spec.pod_template or {}).get("resources", {}).get("limits", {})
@@ -185,7 +185,7 @@ def _devices(spec: JobSpec) -> Problem | None:
     return Reason.INVALID_SPEC, message
 
 
-def _in_s3(spec: JobSpec) -> str | None:
+def _find_s3_input(spec: JobSpec) -> str | None:
     """Return the first S3 URL among the training data and the pretrained model, or None."""
     if spec.training is None:
         return None
@@ -193,30 +193,32 @@ def _in_s3(spec: JobSpec) -> str | None:
     return next((path for path in paths if path.startswith("s3://")), None)
 
 
-def _avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
+def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
     """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
-    good = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MOST_AVOIDED]
-    if len(good) == len(nodes):
+    valid = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MAX_EXCLUDED_NODES]
+    if len(valid) == len(nodes):
         return nodes, None
-    wrong = next((name for name in nodes if name not in good), "")
-    if len(nodes) <= MOST_AVOIDED:
-        detail = f"contains the invalid node name {wrong[:80]!r}"
+    invalid = next((name for name in nodes if name not in valid), "")
+    if len(nodes) <= MAX_EXCLUDED_NODES:
+        detail = f"contains the invalid node name {invalid[:80]!r}"
     else:
         detail = f"lists {len(nodes)} nodes"
-    problem = f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MOST_AVOIDED} names, as in node7,node9"
-    return good, (Reason.INVALID_SPEC, problem)
+    problem = (
+        f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MAX_EXCLUDED_NODES} names, as in node7,node9"
+    )
+    return valid, (Reason.INVALID_SPEC, problem)
 
 
-def _watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem | None]:
+def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem | None]:
     """Return whether automatic restarts are enabled, and any error. A "false" label overrides a spec.watchdog block."""
-    label, block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
+    label, has_block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
     if label is None:
-        return block, None
+        return has_block, None
     if label not in ("true", "false"):
         problem = f'label {names.LABEL_WATCHDOG} is "{label}"; use "true" or "false"'
-        return block, (Reason.INVALID_SPEC, problem)
-    if label == "false" and block:
+        return has_block, (Reason.INVALID_SPEC, problem)
+    if label == "false" and has_block:
         problem = f'label {names.LABEL_WATCHDOG} is "false" but spec.watchdog is set; remove one of the two'
         return False, (Reason.INVALID_SPEC, problem)
     return label == "true", None

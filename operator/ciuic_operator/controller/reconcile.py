@@ -14,22 +14,22 @@ from ciuic_api.reasons import Reason
 from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.kube.events import Events
+from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.telemetry.metrics import Metrics
 
-from .execute import Execute
-from .job_cache import Jobs
-from .observe import Observe
+from .execute import Executor
+from .job_cache import JobCache
+from .observe import Observer
 
 log = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 30.0)
-CONFLICTS_AT_ONCE = 3
+IMMEDIATE_CONFLICT_RETRIES = 3
 """This many consecutive write conflicts are retried immediately. Further conflicts are retried with backoff."""
 UNREADABLE_SECONDS = 300.0
 PASS_TIMEOUT_SECONDS = 240.0
 """A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
-DECISION_SHARE = 3.0
+PLANNING_SLEEP_FACTOR = 3.0
 """A reconcile loop sleeps for this multiple of its planning time, so that a very large job cannot monopolize the CPU."""
 
 
@@ -42,11 +42,11 @@ class _Loop:
     edited: asyncio.Event = field(default_factory=asyncio.Event)
     """A spec change sets this event and ends the error backoff, because the change may have fixed the error."""
     task: asyncio.Task[None] | None = None
-    pass_since: float | None = None
+    pass_started_at: float | None = None
     """The current reconcile pass started at this time. It is None between passes."""
-    said: str = ""
+    last_reason: str = ""
     """The last logged reason is remembered so that only changes are logged."""
-    complained: str = ""
+    last_error: str = ""
     """The last logged error is remembered to suppress repeats. A successful pass clears it."""
     failures: int = 0
 
@@ -55,11 +55,11 @@ class Reconciler:
     def __init__(
         self,
         *,
-        jobs: Jobs,
-        observe: Observe,
+        jobs: JobCache,
+        observe: Observer,
         plan: Callable[[World], Plan],
-        execute: Execute,
-        events: Events,
+        execute: Executor,
+        events: EventRecorder,
         metrics: Metrics,
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
         forget: Callable[[str], None],
@@ -82,22 +82,22 @@ class Reconciler:
 
     # ---- notifications
 
-    def job_seen(self, body: Mapping[str, Any], from_stream: bool) -> None:
+    def on_job_updated(self, body: Mapping[str, Any], from_stream: bool) -> None:
         """Cache a job that was listed, added or modified, and start or wake its reconcile loop."""
-        news = self._jobs.streamed(body) if from_stream else self._jobs.accept(body)
+        updated = self._jobs.update_from_watch(body) if from_stream else self._jobs.update(body)
         uid = str(body["metadata"]["uid"])
         generation = int(body["metadata"].get("generation", 0))
         loop = self._loops.get(uid)
         if loop is None and self._jobs.get(uid) is not None:
             loop = self._loops[uid] = _Loop(uid, generation)
             loop.task = asyncio.create_task(self._run(loop), name=f"job {uid}")
-        elif loop is not None and news:
+        elif loop is not None and updated:
             loop.woken.set()
             if loop.generation != generation:
                 loop.generation = generation
                 loop.edited.set()
 
-    def job_gone(self, uid: str) -> None:
+    def on_job_deleted(self, uid: str) -> None:
         """Stop reconciling a deleted job. Kubernetes garbage collection deletes its pods."""
         loop = self._loops.pop(uid, None)
         if loop is None:
@@ -105,7 +105,7 @@ class Reconciler:
         parsed = self._jobs.get(uid)
         if parsed is not None:
             log.info("%s/%s: the job was deleted", parsed.job.namespace, parsed.job.name)
-        self._jobs.gone(uid)
+        self._jobs.remove(uid)
         self._forget(uid)
         if loop.task is not None and loop.task is not asyncio.current_task():
             loop.task.cancel()
@@ -117,17 +117,17 @@ class Reconciler:
         if loop is not None:
             loop.woken.set()
 
-    def stuck(self, seconds: float) -> list[str]:
+    def find_stuck_jobs(self, seconds: float) -> list[str]:
         """Return the UIDs of jobs whose reconcile loop has exited or has spent more than `seconds` in one pass."""
         now = self._clock()
         return [
             loop.uid
             for loop in self._loops.values()
             if (loop.task is not None and loop.task.done())
-            or (loop.pass_since is not None and now - loop.pass_since > seconds)
+            or (loop.pass_started_at is not None and now - loop.pass_started_at > seconds)
         ]
 
-    async def run_out(self) -> NoReturn:
+    async def wait_for_lease_loss(self) -> NoReturn:
         """Wait until any reconcile pass finds that leadership was lost, then raise LeaseLost to stop the operator."""
         await self._lease_lost.wait()
         raise LeaseLost("the leader Lease expired before a job could be updated")
@@ -135,9 +135,11 @@ class Reconciler:
     async def stop(self, seconds: float) -> None:
         """Wait up to `seconds` for running reconcile passes to finish, then cancel all loops."""
         self._stopping = True
-        busy = [loop.task for loop in self._loops.values() if loop.task is not None and loop.pass_since is not None]
+        busy = [
+            loop.task for loop in self._loops.values() if loop.task is not None and loop.pass_started_at is not None
+        ]
         for loop in self._loops.values():
-            if loop.task is not None and loop.pass_since is None:
+            if loop.task is not None and loop.pass_started_at is None:
                 loop.task.cancel()
         if busy:
             await asyncio.wait(busy, timeout=seconds)
@@ -152,62 +154,64 @@ class Reconciler:
         while True:
             loop.woken.clear()
             loop.edited.clear()
-            loop.pass_since = self._clock()
-            wait, patient = await self._guarded_pass(loop)
-            loop.pass_since = None
+            loop.pass_started_at = self._clock()
+            wait, is_backoff = await self._try_reconcile(loop)
+            loop.pass_started_at = None
             if wait is None or self._stopping:
                 return
-            if patient:
-                await _either(loop.edited, wait)
+            if is_backoff:
+                await _wait_for_event(loop.edited, wait)
             elif wait > 0:
-                await _either(loop.woken, wait)
+                await _wait_for_event(loop.woken, wait)
 
-    async def _guarded_pass(self, loop: _Loop) -> tuple[float | None, bool]:
+    async def _try_reconcile(self, loop: _Loop) -> tuple[float | None, bool]:
         """Run one reconcile pass. Return the seconds to wait, and whether this is a backoff that only a spec change can end."""
         try:
             async with asyncio.timeout(PASS_TIMEOUT_SECONDS):
                 try:
-                    wait = await self._pass(loop)
+                    wait = await self._reconcile(loop)
                 except Conflict as conflict:
-                    self._metrics.conflict()
+                    self._metrics.record_conflict()
                     log.debug("%s: %s", loop.uid, conflict)
                     return await self._refresh(loop), False
         except LeaseLost:
             self._lease_lost.set()
             return BACKOFF_SECONDS[1], True
         except KubeError as error:
-            return self._failed(loop, error, f"{type(error).__name__}: {error}"), True
+            return self._record_failure(loop, error, f"{type(error).__name__}: {error}"), True
         except Exception as error:  # A bug triggered by one job must not stop the others.
-            sentence = f"{type(error).__name__}: {error}"
-            if loop.complained != sentence:
-                loop.complained = sentence
+            message = f"{type(error).__name__}: {error}"
+            if loop.last_error != message:
+                loop.last_error = message
                 log.exception("%s: reconcile failed", self._name(loop.uid))
-            return self._failed(loop, error, sentence), True
-        loop.failures, loop.complained = 0, ""
+            return self._record_failure(loop, error, message), True
+        loop.failures, loop.last_error = 0, ""
         return wait, False
 
-    async def _pass(self, loop: _Loop) -> float | None:
-        seen = await self._observe(loop.uid)
-        if seen is None:
+    async def _reconcile(self, loop: _Loop) -> float | None:
+        observation = await self._observe(loop.uid)
+        if observation is None:
             return None
-        job = seen.world.job
-        if seen.unreadable:
-            if loop.said != seen.unreadable:
-                loop.said = seen.unreadable
-                log.warning("%s: skipping a job that cannot be parsed: %s", self._name(loop.uid), seen.unreadable)
-            message = f"The operator cannot manage this job: {seen.unreadable}."
+        job = observation.world.job
+        if observation.unreadable:
+            if loop.last_reason != observation.unreadable:
+                loop.last_reason = observation.unreadable
+                log.warning(
+                    "%s: skipping a job that cannot be parsed: %s", self._name(loop.uid), observation.unreadable
+                )
+            message = f"The operator cannot manage this job: {observation.unreadable}."
             self._events.emit(job, Reason.INVALID_SPEC, message, warning=True)
             return UNREADABLE_SECONDS
-        began = self._clock()
-        plan = self._plan(seen.world)
-        rest = DECISION_SHARE * (self._clock() - began)
-        self._metrics.decided(str(plan.reason))
-        if loop.said != str(plan.reason):
-            loop.said = str(plan.reason)
+        started_at = self._clock()
+        plan = self._plan(observation.world)
+        sleep_seconds = PLANNING_SLEEP_FACTOR * (self._clock() - started_at)
+        self._metrics.record_reconcile(str(plan.reason))
+        if loop.last_reason != str(plan.reason):
+            loop.last_reason = str(plan.reason)
             attempt = plan.status.attempt
             log.info("%s: %s (attempt %d): %s", self._name(loop.uid), plan.reason, attempt, plan.message)
-        wait = await self._execute(seen.world, seen.version, plan)
-        await asyncio.sleep(rest)
+        wait = await self._execute(observation.world, observation.version, plan)
+        await asyncio.sleep(sleep_seconds)
         return wait
 
     async def _refresh(self, loop: _Loop) -> float | None:
@@ -218,25 +222,25 @@ class Reconciler:
         try:
             body = await self._read_job(parsed.job.namespace, parsed.job.name)
         except NotFound:
-            self.job_gone(loop.uid)
+            self.on_job_deleted(loop.uid)
             return None
         except KubeError as error:
-            return self._failed(loop, error, f"{type(error).__name__}: {error}")
+            return self._record_failure(loop, error, f"{type(error).__name__}: {error}")
         if body["metadata"]["uid"] != loop.uid:
-            self.job_gone(loop.uid)
-            self.job_seen(body, from_stream=False)
+            self.on_job_deleted(loop.uid)
+            self.on_job_updated(body, from_stream=False)
             return None
-        self._jobs.accept(body)
+        self._jobs.update(body)
         loop.failures += 1
-        return 0.0 if loop.failures <= CONFLICTS_AT_ONCE else self._backoff(loop)
+        return 0.0 if loop.failures <= IMMEDIATE_CONFLICT_RETRIES else self._backoff(loop)
 
-    def _failed(self, loop: _Loop, error: Exception, sentence: str) -> float:
-        self._metrics.failed(error)
+    def _record_failure(self, loop: _Loop, error: Exception, message: str) -> float:
+        self._metrics.record_error(error)
         loop.failures += 1
         wait = self._backoff(loop)
-        if loop.complained != sentence:
-            loop.complained = sentence
-            log.warning("%s: reconcile failed, retrying: %s", self._name(loop.uid), sentence)
+        if loop.last_error != message:
+            loop.last_error = message
+            log.warning("%s: reconcile failed, retrying: %s", self._name(loop.uid), message)
         return max(wait, error.retry_after) if isinstance(error, Unavailable) else wait
 
     @staticmethod
@@ -248,7 +252,7 @@ class Reconciler:
         return uid if parsed is None else f"{parsed.job.namespace}/{parsed.job.name}"
 
 
-async def _either(event: asyncio.Event, seconds: float) -> None:
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
     try:
         async with asyncio.timeout(seconds):
             await event.wait()

@@ -13,60 +13,60 @@ from typing import Any
 from ciuic_operator.core.errors import KubeError, NotFound
 from ciuic_operator.kube.client import JobKey
 
-from .job_cache import Jobs
+from .job_cache import JobCache
 
 log = logging.getLogger(__name__)
 
-EVERY_SECONDS = 60.0
+INTERVAL_SECONDS = 60.0
 
 
-class Sweep:
+class Resync:
     def __init__(
         self,
         *,
-        jobs: Jobs,
+        jobs: JobCache,
         list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
-        seen: Callable[[Mapping[str, Any]], None],
-        gone: Callable[[str], None],
+        on_updated: Callable[[Mapping[str, Any]], None],
+        on_deleted: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._jobs = jobs
         self._list_jobs = list_jobs
         self._read_job = read_job
-        self._seen = seen
-        self._gone = gone
+        self._on_updated = on_updated
+        self._on_deleted = on_deleted
         self._clock = clock
         self._listed_at = clock()
 
     def age(self) -> float:
         """Return the seconds since kopf's job watch was last known to be up to date."""
-        return max(self._jobs.stream_age(), self._clock() - self._listed_at - EVERY_SECONDS)
+        return max(self._jobs.watch_lag_seconds(), self._clock() - self._listed_at - INTERVAL_SECONDS)
 
     async def run(self) -> None:
-        said = ""
+        last_logged = ""
         while True:
-            await asyncio.sleep(EVERY_SECONDS)
+            await asyncio.sleep(INTERVAL_SECONDS)
             try:
-                await self.once()
-                said = ""
+                await self.run_once()
+                last_logged = ""
             except KubeError as error:
-                if str(error) != said:
-                    said = str(error)
+                if str(error) != last_logged:
+                    last_logged = str(error)
                     log.warning("cannot list jobs: %s", error)
 
-    async def once(self) -> None:
+    async def run_once(self) -> None:
         version, keys = await self._list_jobs()
-        gone, missed = self._jobs.compare(version, keys)
+        deleted, missed = self._jobs.compare(version, keys)
         self._listed_at = self._clock()
-        for uid in gone:
+        for uid in deleted:
             try:
-                self._gone(uid)
+                self._on_deleted(uid)
             except Exception:
                 log.exception("cannot clean up after the deleted job %s", uid)
         for key in missed:
             try:
-                self._seen(await self._read_job(key.namespace, key.name))
+                self._on_updated(await self._read_job(key.namespace, key.name))
             except NotFound:
                 continue
             except KubeError as error:

@@ -4,27 +4,27 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
-CATCHING_UP = 0.1
+MAX_SLEW_RATE = 0.1
 """After a jump in system time, the planner's clock runs faster or slower by this fraction until the two agree."""
 
 
-def machine_time() -> datetime:
+def system_time() -> datetime:
     return datetime.now(UTC)
 
 
 class SteadyClock:
     def __init__(
-        self, machine: Callable[[], datetime] = machine_time, seconds: Callable[[], float] = time.monotonic
+        self, wall_clock: Callable[[], datetime] = system_time, monotonic: Callable[[], float] = time.monotonic
     ) -> None:
-        self._machine = machine
-        self._seconds = seconds
-        self._shown, self._shown_at = machine(), seconds()
+        self._wall_clock = wall_clock
+        self._monotonic = monotonic
+        self._current, self._updated_at = wall_clock(), monotonic()
 
     def __call__(self) -> datetime:
         """Return the current UTC time, which never goes backward."""
-        at = self._seconds()
-        passed, self._shown_at = at - self._shown_at, at
-        behind = (self._machine() - self._shown).total_seconds() - passed
-        most = CATCHING_UP * passed
-        self._shown += timedelta(seconds=passed + max(-most, min(behind, most)))
-        return self._shown
+        now = self._monotonic()
+        elapsed, self._updated_at = now - self._updated_at, now
+        offset = (self._wall_clock() - self._current).total_seconds() - elapsed
+        max_correction = MAX_SLEW_RATE * elapsed
+        self._current += timedelta(seconds=elapsed + max(-max_correction, min(offset, max_correction)))
+        return self._current

@@ -8,9 +8,9 @@ class OperatorError(Exception):
 class KubeError(OperatorError):
     """An API server request failed. The message includes the request and the server's response."""
 
-    def __init__(self, message: str, words: str = "") -> None:
+    def __init__(self, message: str, server_message: str = "") -> None:
         super().__init__(message)
-        self.words = words
+        self.server_message = server_message
         """The API server's own error message is suitable for users. It is empty if the server did not respond."""
 
 
@@ -41,16 +41,16 @@ class Gone(KubeError):
 class Unavailable(KubeError):
     """The API server did not respond, or returned HTTP 5xx or 429. The request can be retried."""
 
-    def __init__(self, message: str, words: str = "", retry_after: float = 0.0) -> None:
-        super().__init__(message, words)
+    def __init__(self, message: str, server_message: str = "", retry_after: float = 0.0) -> None:
+        super().__init__(message, server_message)
         self.retry_after = retry_after
 
 
-class Late(Unavailable):
+class RequestTimeout(Unavailable):
     """The API server accepted the connection but did not respond before the timeout."""
 
 
-class Silent(Unavailable):
+class WatchTimeout(Unavailable):
     """A watch received no data before the timeout. Either the connection is dead or no object changed."""
 
 

@@ -9,123 +9,130 @@ from datetime import UTC, datetime
 
 from ciuic_api.status.goodput import Goodput, ProgressMark
 
-HOUR = 3_600_000
-CELL = 600_000
+HOUR_MILLISECONDS = 3_600_000
+BUCKET_MILLISECONDS = 600_000
 """Progress samples from the last hour are grouped into buckets of this length. Each keeps its first and last sample."""
-CELLS_KEPT = 7
-OLDEST_KEPT = 2
+RETAINED_BUCKETS = 7
+RETAINED_OLDEST_MARKS = 2
 """The first two progress samples, the job's start and its first step, are always retained to preserve the startup time."""
-NEWEST_KEPT = 4
+RETAINED_NEWEST_MARKS = 4
 
 
-def moment(time: datetime) -> str:
+def format_timestamp(time: datetime) -> str:
     """Format a time as an RFC 3339 UTC timestamp with milliseconds."""
     return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.") + f"{time.microsecond // 1000:03d}Z"
 
 
-def parse_moment(text: str) -> datetime:
+def parse_timestamp(text: str) -> datetime:
     return datetime.fromisoformat(text)
 
 
 def milliseconds_since(text: str, now: datetime) -> int:
     """Return the milliseconds since an RFC 3339 timestamp, or 0 if clock skew puts it in the future."""
-    return max(0, round((now - parse_moment(text)).total_seconds() * 1000))
+    return max(0, round((now - parse_timestamp(text)).total_seconds() * 1000))
 
 
-def opened(now: datetime, step: int) -> Goodput:
+def start_accounting(now: datetime, step: int) -> Goodput:
     """Begin goodput accounting for a job whose ranks start for the first time, at `step`."""
     return Goodput(
-        since=moment(now), marks=(ProgressMark(step=step, elapsed_milliseconds=0, productive_milliseconds=0),)
+        since=format_timestamp(now), marks=(ProgressMark(step=step, elapsed_milliseconds=0, productive_milliseconds=0),)
     )
 
 
-def clock(account: Goodput, now: datetime) -> int:
+def elapsed_milliseconds(goodput: Goodput, now: datetime) -> int:
     """Return the milliseconds since the job's ranks first started, excluding the time that the job was suspended."""
-    end = parse_moment(account.suspended_since) if account.suspended_since is not None else now
+    end = parse_timestamp(goodput.suspended_since) if goodput.suspended_since is not None else now
     return max(
-        milliseconds_since(account.since, end) - account.suspended_milliseconds, account.marks[-1].elapsed_milliseconds
+        milliseconds_since(goodput.since, end) - goodput.suspended_milliseconds, goodput.marks[-1].elapsed_milliseconds
     )
 
 
-def suspended(account: Goodput, now: datetime) -> Goodput:
-    if account.suspended_since is not None:
-        return account
-    return account.model_copy(update={"suspended_since": moment(now)})
+def record_suspension(goodput: Goodput, now: datetime) -> Goodput:
+    if goodput.suspended_since is not None:
+        return goodput
+    return goodput.model_copy(update={"suspended_since": format_timestamp(now)})
 
 
-def resumed(account: Goodput, now: datetime) -> Goodput:
-    if account.suspended_since is None:
-        return account
-    over = milliseconds_since(account.suspended_since, now)
-    return account.model_copy(
-        update={"suspended_since": None, "suspended_milliseconds": account.suspended_milliseconds + over}
+def record_resumption(goodput: Goodput, now: datetime) -> Goodput:
+    if goodput.suspended_since is None:
+        return goodput
+    duration = milliseconds_since(goodput.suspended_since, now)
+    return goodput.model_copy(
+        update={"suspended_since": None, "suspended_milliseconds": goodput.suspended_milliseconds + duration}
     )
 
 
-def stepped(account: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
+def record_step(goodput: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
     """Record that a training step was completed at the given time. Steps that are already recorded are ignored."""
-    last = account.marks[-1]
+    last = goodput.marks[-1]
     if step <= last.step:
-        return account
-    now = clock(account, at)
-    kept = last.productive_milliseconds + (now - last.elapsed_milliseconds if attempt == account.attempt else 0)
-    marks = _thinned((*account.marks, ProgressMark(step=step, elapsed_milliseconds=now, productive_milliseconds=kept)))
-    return account.model_copy(update={"attempt": attempt, "marks": marks})
+        return goodput
+    now = elapsed_milliseconds(goodput, at)
+    productive = last.productive_milliseconds + (now - last.elapsed_milliseconds if attempt == goodput.attempt else 0)
+    marks = _downsample_marks(
+        (*goodput.marks, ProgressMark(step=step, elapsed_milliseconds=now, productive_milliseconds=productive))
+    )
+    return goodput.model_copy(update={"attempt": attempt, "marks": marks})
 
 
-def rolled_back(account: Goodput, step: int) -> Goodput:
+def record_restore(goodput: Goodput, step: int) -> Goodput:
     """Discard the productive time after `step`, because training resumes from the checkpoint of that step."""
-    kept = _kept_at_step(account.marks, step)
+    productive = _productive_at_step(goodput.marks, step)
     marks = tuple(
         mark.model_copy(
-            update={"step": min(mark.step, step), "productive_milliseconds": min(mark.productive_milliseconds, kept)}
+            update={
+                "step": min(mark.step, step),
+                "productive_milliseconds": min(mark.productive_milliseconds, productive),
+            }
         )
-        for mark in account.marks
+        for mark in goodput.marks
     )
-    return account.model_copy(update={"attempt": 0, "marks": marks})
+    return goodput.model_copy(update={"attempt": 0, "marks": marks})
 
 
-def lost_steps(account: Goodput, step: int) -> int:
+def count_lost_steps(goodput: Goodput, step: int) -> int:
     """Return how many completed steps must be repeated if training resumes from `step`."""
-    return max(0, account.marks[-1].step - step)
+    return max(0, goodput.marks[-1].step - step)
 
 
-def ettr(account: Goodput, at: int) -> str | None:
+def compute_ettr(goodput: Goodput, elapsed: int) -> str | None:
     """Return productive time divided by the elapsed milliseconds, such as `0.973`, or None if no time has elapsed."""
-    return _share(account.marks[-1].productive_milliseconds, at)
+    return _format_ratio(goodput.marks[-1].productive_milliseconds, elapsed)
 
 
-def ettr_last_hour(account: Goodput, at: int) -> str | None:
+def compute_ettr_last_hour(goodput: Goodput, elapsed: int) -> str | None:
     """Return the productive fraction of the job's last hour, or of its whole runtime if that is shorter."""
-    begin = max(0, at - HOUR)
-    return _share(account.marks[-1].productive_milliseconds - _kept_at_moment(account.marks, begin), at - begin)
+    begin = max(0, elapsed - HOUR_MILLISECONDS)
+    return _format_ratio(
+        goodput.marks[-1].productive_milliseconds - _productive_at_time(goodput.marks, begin), elapsed - begin
+    )
 
 
-def _share(kept: int, of: int) -> str | None:
+def _format_ratio(productive: int, total: int) -> str | None:
     """Format a ratio with three decimals, rounding down so that 1.000 means that no time was lost."""
-    return f"{1000 * kept // of / 1000:.3f}" if of > 0 else None
+    return f"{1000 * productive // total / 1000:.3f}" if total > 0 else None
 
 
-def _thinned(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ...]:
-    oldest, newest = marks[:OLDEST_KEPT], marks[OLDEST_KEPT:][-NEWEST_KEPT:]
-    too_old = marks[-1].elapsed_milliseconds // CELL - CELLS_KEPT
-    cells: dict[int, tuple[ProgressMark, ...]] = {}
-    for mark in marks[OLDEST_KEPT:-NEWEST_KEPT]:
-        cell = mark.elapsed_milliseconds // CELL
-        if cell > too_old:
-            cells[cell] = (*cells.get(cell, ())[:1], mark)
-    return (*oldest, *(mark for ends in cells.values() for mark in ends), *newest)
+def _downsample_marks(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ...]:
+    oldest, newest = marks[:RETAINED_OLDEST_MARKS], marks[RETAINED_OLDEST_MARKS:][-RETAINED_NEWEST_MARKS:]
+    too_old = marks[-1].elapsed_milliseconds // BUCKET_MILLISECONDS - RETAINED_BUCKETS
+    buckets: dict[int, tuple[ProgressMark, ...]] = {}
+    for mark in marks[RETAINED_OLDEST_MARKS:-RETAINED_NEWEST_MARKS]:
+        bucket = mark.elapsed_milliseconds // BUCKET_MILLISECONDS
+        if bucket > too_old:
+            buckets[bucket] = (*buckets.get(bucket, ())[:1], mark)
+    return (*oldest, *(mark for ends in buckets.values() for mark in ends), *newest)
 
 
-def _kept_at_step(marks: tuple[ProgressMark, ...], step: int) -> int:
-    return _between([(mark.step, mark.productive_milliseconds) for mark in marks], step)
+def _productive_at_step(marks: tuple[ProgressMark, ...], step: int) -> int:
+    return _interpolate([(mark.step, mark.productive_milliseconds) for mark in marks], step)
 
 
-def _kept_at_moment(marks: tuple[ProgressMark, ...], at: int) -> int:
-    return _between([(mark.elapsed_milliseconds, mark.productive_milliseconds) for mark in marks], at)
+def _productive_at_time(marks: tuple[ProgressMark, ...], at: int) -> int:
+    return _interpolate([(mark.elapsed_milliseconds, mark.productive_milliseconds) for mark in marks], at)
 
 
-def _between(points: list[tuple[int, int]], x: int) -> int:
+def _interpolate(points: list[tuple[int, int]], x: int) -> int:
     """Interpolate linearly between sorted points. Outside their range, return the value of the nearest point."""
     before = points[0]
     for point in points:

@@ -15,15 +15,15 @@ from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS, JobStatus
 from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, Directive, Report
 from ciuic_api.wire.phases import Phase
 
-from .phase_timeouts import limit_seconds
+from .phase_timeouts import compute_timeout_seconds
 
-FRESH_SECONDS = 5.0
+MAX_REPORT_AGE_SECONDS = 5.0
 """An agent's report is stale after this many seconds and no longer proves that its pod is healthy."""
 RECONNECT_SECONDS = 15.0
 """After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
 
 
-def reached(status: JobStatus) -> int:
+def get_current_step(status: JobStatus) -> int:
     """Return the last completed step in the job status. After a rollback, it is lower than the highest step ever reached."""
     return status.goodput.marks[-1].step if status.goodput is not None else status.highest_step
 
@@ -47,7 +47,7 @@ class Job:
     """The annotation ciuic.io/take-over-run gives this UID of the job whose checkpoints may be taken over."""
     avoid_nodes: tuple[str, ...] = ()
     """The user excluded these nodes with the annotation ciuic.io/avoid-nodes."""
-    restart_asked: str = ""
+    restart_request: str = ""
     """A change in this value of the annotation ciuic.io/restarted-at requests a restart."""
     deleting: bool = False
     problems: tuple[tuple[Reason, str], ...] = ()
@@ -56,13 +56,13 @@ class Job:
     """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
 
     @property
-    def keeps_off(self) -> tuple[str, ...]:
+    def excluded_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods must not use: those excluded by the user, then those excluded after failures."""
         failed = [entry.node for entry in self.status.excluded_nodes if entry.required]
         return tuple(dict.fromkeys((*self.avoid_nodes, *failed)))
 
     @property
-    def uses_last(self) -> tuple[str, ...]:
+    def deprioritized_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods should use only if no other node is available."""
         return tuple(entry.node for entry in self.status.excluded_nodes if not entry.required)
 
@@ -72,13 +72,13 @@ class Job:
         return self.spec.checkpoint is not None and self.spec.checkpoint.path is not None
 
     @property
-    def watching(self) -> Watchdog:
+    def watchdog_config(self) -> Watchdog:
         """Return spec.watchdog, or the default watchdog settings if it is not set."""
         return self.spec.watchdog or Watchdog()
 
-    def ends_living_ranks(self, judgement: Detector) -> bool:
+    def restarts_on(self, detector: Detector) -> bool:
         """Return whether the given fault detector is allowed to restart ranks that are still running."""
-        return self.watchdog and self.watching.get_mode(judgement) is WatchdogMode.RESTART
+        return self.watchdog and self.watchdog_config.get_mode(detector) is WatchdogMode.RESTART
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,13 +115,13 @@ class Pod:
     """The terminated trainer container ran for this many seconds after its last start."""
     restarts: int = 0
     """The kubelet has restarted the trainer container this many times."""
-    avoids: tuple[str, ...] = ()
+    excluded_nodes: tuple[str, ...] = ()
     """The pod's node affinity excludes these nodes."""
-    hub: str = ""
+    server_identity: str = ""
     """The pod's agent is configured with this operator URL and CA fingerprint."""
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """Return the pod's slot, name and node, formatted for messages."""
         return f"slot {self.slot}, pod {self.name}, node {self.node or 'none'}"
 
@@ -131,7 +131,7 @@ class Pod:
         return self.exit_code in (0, TERMINATED_EXIT_CODE)
 
     @cached_property
-    def alive(self) -> bool:
+    def active(self) -> bool:
         return not self.deleting and not self.done and self.phase in ("Pending", "Running", "Unknown")
 
 
@@ -142,14 +142,14 @@ class Agent:
     pod_uid: str
     report: Report
     connected: bool
-    heard_seconds_ago: float
-    steady_seconds: float = 1e9
+    heartbeat_age_seconds: float
+    stable_seconds: float = 1e9
     """The agent has sent heartbeats without interruption for this many seconds."""
 
     @property
     def fresh(self) -> bool:
         """Return whether the agent is connected and its latest report is recent enough to describe its current state."""
-        return self.connected and self.heard_seconds_ago <= FRESH_SECONDS
+        return self.connected and self.heartbeat_age_seconds <= MAX_REPORT_AGE_SECONDS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,14 +159,14 @@ class Node:
     unreachable: bool
     """True if the node has the unreachable or not-ready NoExecute taint."""
     cordoned: bool = False
-    leaving: str = ""
+    termination_taint: str = ""
     """This taint key announces that the node will be terminated soon. It is empty if there is no such taint."""
-    likeness: tuple[str, ...] = ()
+    traits: tuple[str, ...] = ()
     """The node's permanent taints (key:effect) and device types are used to find equivalent nodes."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fleet:
+class NamespaceHealth:
     """These counts of active and failing jobs in one namespace are used to detect correlated failures."""
 
     jobs: int = 0
@@ -174,7 +174,7 @@ class Fleet:
     """This many jobs had made progress and then failed within the last minute."""
 
 
-def completed_step(reports: Iterable[Report]) -> int | None:
+def find_completed_step(reports: Iterable[Report]) -> int | None:
     """Return the latest step that all ranks have completed, given reports of one attempt, or None if they list no ranks.
 
     Ranks are never more than one step apart, so a larger difference only means that some reports are older.
@@ -203,74 +203,74 @@ class World:
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
     """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent failure."""
-    fleet: Fleet = Fleet()
+    namespace_health: NamespaceHealth = NamespaceHealth()
     """This counts the active and failing jobs in this job's namespace."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The limit on a job's total backoff for a correlated failure; 0 turns the backoff off."""
-    refused: str = ""
+    pod_rejection: str = ""
     """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
-    held_up: Mapping[str, str] = field(default_factory=dict)
+    startup_warnings: Mapping[str, str] = field(default_factory=dict)
     """This maps the UID of a pod that fails to start to its latest kubelet warning event."""
-    hub: str = ""
+    server_identity: str = ""
     """New pods are configured with this operator URL and CA fingerprint."""
     secret: bytes = field(default=b"", repr=False)
     """Only the operator knows this secret. The keys that agents use to authenticate each other are derived from it."""
-    hub_started_seconds_ago: float = 1e9
+    server_uptime_seconds: float = 1e9
     """The operator has accepted agent connections for this many seconds. Heartbeats may be missing shortly after startup."""
 
     @cached_property
-    def living(self) -> tuple[Pod, ...]:
+    def active_pods(self) -> tuple[Pod, ...]:
         """Return the pods that are neither finished nor terminating, sorted by slot and then oldest first."""
-        living = [pod for pod in self.pods if pod.alive]
-        living.sort(key=attrgetter("incarnation"))  # Two stable integer sorts are faster than one tuple sort.
-        living.sort(key=attrgetter("slot"))
-        return tuple(living)
+        active = [pod for pod in self.pods if pod.active]
+        active.sort(key=attrgetter("incarnation"))  # Two stable integer sorts are faster than one tuple sort.
+        active.sort(key=attrgetter("slot"))
+        return tuple(active)
 
     @cached_property
-    def current(self) -> Mapping[int, Pod]:
+    def current_pods(self) -> Mapping[int, Pod]:
         """Return the newest active pod of each slot, in slot order."""
-        return {pod.slot: pod for pod in self.living if pod.slot != SPARE}
+        return {pod.slot: pod for pod in self.active_pods if pod.slot != SPARE}
 
     @cached_property
-    def newest(self) -> Mapping[int, Pod]:
+    def newest_pods(self) -> Mapping[int, Pod]:
         """Return the newest pod of each slot, including finished and terminating pods."""
         return {pod.slot: pod for pod in sorted(self.pods, key=attrgetter("incarnation"))}
 
     @cached_property
     def spares(self) -> tuple[Pod, ...]:
         """Return the active spare pods, oldest first."""
-        return tuple([pod for pod in self.living if pod.slot == SPARE])
+        return tuple([pod for pod in self.active_pods if pod.slot == SPARE])
 
     @cached_property
-    def heard(self) -> Mapping[int, Agent]:
+    def slot_agents(self) -> Mapping[int, Agent]:
         """Return the agents of active pods that have reported since the operator started, keyed by slot."""
         agents = self.agents
-        return {slot: agents[pod.uid] for slot, pod in self.current.items() if pod.uid in agents}
+        return {slot: agents[pod.uid] for slot, pod in self.current_pods.items() if pod.uid in agents}
 
     @cached_property
     def reports(self) -> Mapping[int, Report]:
         """Return the latest agent report of each active pod, keyed by slot."""
-        return {slot: agent.report for slot, agent in self.heard.items()}
+        return {slot: agent.report for slot, agent in self.slot_agents.items()}
 
     @cached_property
-    def unheard(self) -> Mapping[int, Pod]:
+    def unreported_pods(self) -> Mapping[int, Pod]:
         """Return the active pods whose agents have not reported since the operator started, keyed by slot."""
-        if len(self.heard) == len(self.current):
+        if len(self.slot_agents) == len(self.current_pods):
             return {}
-        return {slot: pod for slot, pod in self.current.items() if slot not in self.heard}
+        return {slot: pod for slot, pod in self.current_pods.items() if slot not in self.slot_agents}
 
     @property
     def reconnecting(self) -> bool:
         """Return whether the operator has just started and is still waiting for agents to reconnect."""
-        return self.hub_started_seconds_ago < RECONNECT_SECONDS and bool(self.unheard)
+        return self.server_uptime_seconds < RECONNECT_SECONDS and bool(self.unreported_pods)
 
     @cached_property
-    def silent(self) -> Mapping[int, Agent]:
+    def stale_agents(self) -> Mapping[int, Agent]:
         """Return the agents of active pods that have disconnected or stopped sending heartbeats, keyed by slot."""
-        return {slot: agent for slot, agent in self.heard.items() if not agent.fresh}
+        return {slot: agent for slot, agent in self.slot_agents.items() if not agent.fresh}
 
     @cached_property
-    def running(self) -> list[Report]:
+    def attempt_reports(self) -> list[Report]:
         """Return the latest agent reports of the current attempt, or an empty list if its ranks have not started."""
         status = self.job.status
         if not status.ranks_started:
@@ -278,51 +278,65 @@ class World:
         return [report for report in self.reports.values() if report.attempt == status.attempt]
 
     @cached_property
-    def completed(self) -> int | None:
+    def completed_step(self) -> int | None:
         """Return the latest step that all ranks of the current attempt have completed, or None if no rank has reported."""
-        return completed_step(self.running)
+        return find_completed_step(self.attempt_reports)
 
     @cached_property
-    def reached(self) -> int:
+    def current_step(self) -> int:
         """Return the job's last completed step, from its status or from more recent agent reports."""
         status = self.job.status
-        return max(reached(status), self.completed or 0) if status.goodput is not None else status.highest_step
+        return (
+            max(get_current_step(status), self.completed_step or 0)
+            if status.goodput is not None
+            else status.highest_step
+        )
 
-    def limit_seconds(self, phase: Phase) -> float:
+    def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job
-        return limit_seconds(
-            phase, job.status.phase_durations, job.watching.timeouts, scripted=job.spec.training is None
+        return compute_timeout_seconds(
+            phase, job.status.phase_durations, job.watchdog_config.timeouts, custom_script=job.spec.training is None
         )
 
     @cached_property
-    def quiet_seconds(self) -> float:
+    def inactive_seconds(self) -> float:
         """Return the seconds since any rank last made progress. Log output counts for ranks that do not report progress."""
-        ranks = (rank for report in self.running for rank in report.ranks if rank.exit_code is None)
+        ranks = (rank for report in self.attempt_reports for rank in report.ranks if rank.exit_code is None)
         return min((max(rank.stalled_seconds, rank.no_output_seconds) for rank in ranks), default=0.0)
 
     @cached_property
-    def speaking(self) -> Mapping[int, Report]:
+    def log_reports(self) -> Mapping[int, Report]:
         """Return the agent reports that contain log rule observations, keyed by slot."""
         return {slot: report for slot, report in self.reports.items() if report.log}
 
     @cached_property
-    def elsewhere(self) -> tuple[Pod, ...]:
+    def other_operator_pods(self) -> tuple[Pod, ...]:
         """Return the active pods that can never connect because they are configured for another operator installation."""
-        return tuple(pod for pod in self.unheard.values() if pod.hub != self.hub)
+        return tuple(pod for pod in self.unreported_pods.values() if pod.server_identity != self.server_identity)
 
     def with_status(self, status: JobStatus) -> "World":
         """Return a copy of the observed state with a different job status, reusing cached properties that remain valid."""
         other = replace(self, job=replace(self.job, status=status))
         before = self.job.status
-        is_same = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
-        same = (*LOOKED_UP, *OF_THE_ATTEMPT) if is_same else LOOKED_UP
-        other.__dict__.update({name: self.__dict__[name] for name in same if name in self.__dict__})
+        same_attempt = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
+        reusable = (*STATUS_INDEPENDENT_CACHES, *PER_ATTEMPT_CACHES) if same_attempt else STATUS_INDEPENDENT_CACHES
+        other.__dict__.update({name: self.__dict__[name] for name in reusable if name in self.__dict__})
         return other
 
 
-LOOKED_UP = ("living", "current", "newest", "spares", "heard", "reports", "unheard", "silent", "speaking")
-OF_THE_ATTEMPT = ("running", "completed", "quiet_seconds")
+STATUS_INDEPENDENT_CACHES = (
+    "active_pods",
+    "current_pods",
+    "newest_pods",
+    "spares",
+    "slot_agents",
+    "reports",
+    "unreported_pods",
+    "stale_agents",
+    "log_reports",
+)
+PER_ATTEMPT_CACHES = ("attempt_reports", "completed_step", "inactive_seconds")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -333,7 +347,7 @@ class CreatePod:
 
 
 @dataclass(frozen=True, kw_only=True)
-class GiveSlot:
+class PromoteSpare:
     """This action assigns a slot to a spare pod, with a new incarnation that supersedes the slot's earlier pods."""
 
     name: str
@@ -348,7 +362,7 @@ class DeletePod:
     uid: str
     """The UID is a deletion precondition that protects a newer pod with the same name."""
     grace_seconds: int | None = None
-    why: str = ""
+    message: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -365,7 +379,7 @@ class DeleteJob:
     """This action deletes a finished job whose time to live has expired."""
 
 
-Action = CreatePod | GiveSlot | DeletePod | EmitEvent | DeleteJob
+Action = CreatePod | PromoteSpare | DeletePod | EmitEvent | DeleteJob
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,17 +12,17 @@ from ciuic_api.status.job import PhaseDuration
 from ciuic_api.wire.messages import Report
 from ciuic_api.wire.phases import Phase
 
-LEAST_SECONDS = 30.0
-STORAGE_AWAY_SECONDS = 600.0
+MIN_TIMEOUT_SECONDS = 30.0
+MIN_DATA_TIMEOUT_SECONDS = 600.0
 """A learned data loading timeout is never shorter than this. Storage outages usually end sooner, and a restart cannot help."""
-SCRIPT_SECONDS = 600.0
+MIN_SCRIPT_TIMEOUT_SECONDS = 600.0
 """A learned timeout for a custom script is never shorter than this, because a rank may evaluate or save without reporting it."""
-FACTOR = 4.0
-SAMPLES = 20
+P99_MULTIPLIER = 4.0
+MIN_SAMPLES = 20
 """A rank must complete a phase this many times before its p99 duration is used to compute the timeout."""
-GROWTH = 1.1
+MIN_GROWTH_FACTOR = 1.1
 """A stored p99 phase duration is updated only when it grows by this factor, which limits status writes."""
-DEFAULTS: Mapping[Phase, float] = {
+DEFAULT_TIMEOUT_SECONDS: Mapping[Phase, float] = {
     Phase.INIT: 600.0,
     Phase.COMPILE: 1800.0,
     Phase.RESTORE: 1800.0,
@@ -35,39 +35,41 @@ DEFAULTS: Mapping[Phase, float] = {
 }
 
 
-def limit_seconds(phase: Phase, paces: Iterable[PhaseDuration], given: Timeouts, *, scripted: bool) -> float:
+def compute_timeout_seconds(
+    phase: Phase, durations: Iterable[PhaseDuration], timeouts: Timeouts, *, custom_script: bool
+) -> float:
     """Return a phase's timeout in seconds: the configured value, else 4 times its p99 duration, else the default."""
-    chosen = given.get_seconds(phase)
-    if chosen is not None:
-        return float(chosen)
-    for pace in paces:
-        if pace.phase == phase:
-            minimum = LEAST_SECONDS
-            if scripted:
-                minimum = SCRIPT_SECONDS
+    configured = timeouts.get_seconds(phase)
+    if configured is not None:
+        return float(configured)
+    for duration in durations:
+        if duration.phase == phase:
+            minimum = MIN_TIMEOUT_SECONDS
+            if custom_script:
+                minimum = MIN_SCRIPT_TIMEOUT_SECONDS
             elif phase == Phase.DATA:
-                minimum = STORAGE_AWAY_SECONDS
-            return max(minimum, FACTOR * pace.p99_milliseconds / 1000)
-    return DEFAULTS.get(phase, max(DEFAULTS.values()))
+                minimum = MIN_DATA_TIMEOUT_SECONDS
+            return max(minimum, P99_MULTIPLIER * duration.p99_milliseconds / 1000)
+    return DEFAULT_TIMEOUT_SECONDS.get(phase, max(DEFAULT_TIMEOUT_SECONDS.values()))
 
 
-def learned(known: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:
+def update_phase_durations(stored: tuple[PhaseDuration, ...], reports: Iterable[Report]) -> tuple[PhaseDuration, ...]:
     """Update the stored p99 duration of each phase from the slowest pod's report. Stored durations never decrease."""
     counts: dict[Phase, int] = {}
     slowest: dict[Phase, float] = {}
     for report in reports:
-        for told in report.phase_times:
-            counts[told.phase] = max(counts.get(told.phase, 0), told.count)
-            slowest[told.phase] = max(slowest.get(told.phase, 0.0), told.p99_seconds)
-    paces = {pace.phase: pace.p99_milliseconds for pace in known}
+        for timing in report.phase_times:
+            counts[timing.phase] = max(counts.get(timing.phase, 0), timing.count)
+            slowest[timing.phase] = max(slowest.get(timing.phase, 0.0), timing.p99_seconds)
+    durations = {duration.phase: duration.p99_milliseconds for duration in stored}
     for phase, count in counts.items():
-        now = round(slowest[phase] * 1000)
-        if count >= SAMPLES and now > GROWTH * paces.get(phase, -1.0):
-            paces[phase] = now
-    return tuple(PhaseDuration(phase=phase, p99_milliseconds=paces[phase]) for phase in sorted(paces))
+        p99_milliseconds = round(slowest[phase] * 1000)
+        if count >= MIN_SAMPLES and p99_milliseconds > MIN_GROWTH_FACTOR * durations.get(phase, -1.0):
+            durations[phase] = p99_milliseconds
+    return tuple(PhaseDuration(phase=phase, p99_milliseconds=durations[phase]) for phase in sorted(durations))
 
 
-def pace_key(spec: JobSpec) -> str:
+def hash_timing_fields(spec: JobSpec) -> str:
     """Hash the spec fields that affect step time. Learned phase durations become invalid when this hash changes."""
     fields = {"nodes", "ranks_per_node", "accelerator", "image", "pod_template", "training", "command"}
     text = spec.model_dump_json(include=fields)

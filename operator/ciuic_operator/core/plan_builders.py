@@ -8,9 +8,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MESSAGE_MAX, JobStatus, State
 
 from .model import Action, EmitEvent, Plan, World
-from .status import changed, held, in_state, timestamp, with_condition, without
+from .status import find_active_condition, remove_condition, set_state, timestamp, transition_condition, update_status
 
-PASSING = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.SELECTING_CHECKPOINT})
+TRANSIENT_REASONS = frozenset(
+    {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.QUIESCING, Reason.SELECTING_CHECKPOINT}
+)
 """These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
 
 
@@ -19,7 +21,7 @@ def starting_state(status: JobStatus) -> State:
     return State.RESTARTING if status.state is State.RESTARTING else State.PENDING
 
 
-def say(
+def make_plan(
     world: World,
     status: JobStatus,
     state: State,
@@ -34,9 +36,9 @@ def say(
     """Build a plan that sets the job's state, reason and message, and emits an event if the reason has changed."""
     before = world.job.status
     if status.start_time is None:
-        status = changed(status, start_time=timestamp(world.now))
-    status = in_state(status, state, reason, message, world.now, world.job.generation)
-    if before.reason != str(reason) and reason not in PASSING:
+        status = update_status(status, start_time=timestamp(world.now))
+    status = set_state(status, state, reason, message, world.now, world.job.generation)
+    if before.reason != str(reason) and reason not in TRANSIENT_REASONS:
         actions = (*actions, EmitEvent(reason=reason, message=message, warning=warning))
     return Plan(
         reason=reason,
@@ -71,45 +73,47 @@ class Notice(NamedTuple):
 
 def with_warning(world: World, plan: Plan, kind: ConditionKind, notice: Notice) -> Plan:
     """Set or clear a warning condition. An event is emitted when the warning appears and when its content changes."""
-    status, current = plan.status, held(plan.status, kind)
+    status, current = plan.status, find_active_condition(plan.status, kind)
     if current is not None and world.reconnecting:
         return plan
     if not notice.message:
         if current is None:
             return plan
-        return replace(plan, status=with_condition(status, kind, False, "Resolved", "", world.now))
+        return replace(plan, status=transition_condition(status, kind, False, "Resolved", "", world.now))
     if current is not None:
         if (current.message, current.findings) == (notice.message[:MESSAGE_MAX], notice.findings):
             return plan
-        status = without(status, current)
-    pod = world.current.get(notice.slot) if notice.slot is not None else None
-    place = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
-    status = with_condition(status, kind, True, kind, notice.message, world.now, findings=notice.findings, **place)
+        status = remove_condition(status, current)
+    pod = world.current_pods.get(notice.slot) if notice.slot is not None else None
+    location = {"slot": notice.slot, "rank": notice.rank, "node": pod.node if pod is not None else None}
+    status = transition_condition(
+        status, kind, True, kind, notice.message, world.now, findings=notice.findings, **location
+    )
     event = EmitEvent(reason=Reason.parse(kind), message=notice.message, warning=True)
     return replace(plan, status=status, actions=(*plan.actions, event))
 
 
-def settled(world: World, status: JobStatus) -> JobStatus:
+def clear_stall(world: World, status: JobStatus) -> JobStatus:
     """Clear the Stalled condition, the diagnostics request and the backoff after ranks have made progress or exited."""
-    status = changed(status, diagnostics_request_time=None, backoff=None)
-    return with_condition(status, ConditionKind.STALLED, False, "Progressing", "", world.now)
+    status = update_status(status, diagnostics_request_time=None, backoff=None)
+    return transition_condition(status, ConditionKind.STALLED, False, "Progressing", "", world.now)
 
 
-def fail(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
+def fail_job(world: World, status: JobStatus, reason: Reason, message: str) -> Plan:
     """Build a plan that marks the job as Failed, after which it is never restarted."""
-    status = changed(settled(world, status), completion_time=timestamp(world.now))
-    return say(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
+    status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
+    return make_plan(world, status, State.FAILED, reason, message, urgent=True, warning=True, recheck_after=0.0)
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
     """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
     parent = status.attempt if status.ranks_started else status.parent
-    return changed(
-        settled(world, status), attempt=status.attempt + 1, ranks_started=False, parent=parent, restored=None
+    return update_status(
+        clear_stall(world, status), attempt=status.attempt + 1, ranks_started=False, parent=parent, restored=None
     )
 
 
-def waits(world: World, reason: Reason, message: str) -> Plan:
+def make_blocked_plan(world: World, reason: Reason, message: str) -> Plan:
     """Build a plan with a warning that ranks cannot start until the user acts or a dependency recovers."""
     status = world.job.status
-    return say(world, status, starting_state(status), reason, message, warning=True, recheck_after=5.0)
+    return make_plan(world, status, starting_state(status), reason, message, warning=True, recheck_after=5.0)

@@ -37,19 +37,19 @@ class Receiver:
         return any(fnmatchcase(namespace, pattern) for pattern in self.namespaces)
 
 
-def receivers(text: str) -> tuple[Receiver, ...]:
+def parse_receivers(text: str) -> tuple[Receiver, ...]:
     """Parse alert receivers from a JSON list of {name, type, language, namespaces}. Raises ValueError if it is invalid."""
     entries = json.loads(text)
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise ValueError("the value is not a list of objects")
-    found = tuple(_receiver(entry) for entry in entries)
-    names = [receiver.name for receiver in found]
-    if twice := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"receiver {twice} is defined more than once")
-    return found
+    parsed = tuple(_parse_receiver(entry) for entry in entries)
+    names = [receiver.name for receiver in parsed]
+    if duplicate := next((name for name in names if names.count(name) > 1), None):
+        raise ValueError(f"receiver {duplicate} is defined more than once")
+    return parsed
 
 
-def _receiver(entry: dict[str, Any]) -> Receiver:
+def _parse_receiver(entry: dict[str, Any]) -> Receiver:
     name, kind, language = entry.get("name", ""), entry.get("type", ""), entry.get("language", "en")
     # The name is used in a file path and in a metric label.
     if not re.fullmatch(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", str(name)) or len(name) > RECEIVER_NAME_MAX:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ciuic_api.status.job import MAX_CORRELATED_BACKOFF_SECONDS
 from ciuic_api.wire.messages import PATH
 
-from .receivers import Receiver, receivers
+from .receivers import Receiver, parse_receivers
 
 LEASE_NAMESPACE = "kube-system"
 LEASE_NAME = "deepseekjob-operator"
@@ -45,7 +45,7 @@ class Settings:
     log_level: str = "INFO"
     receivers: tuple[Receiver, ...] = ()
     """The alert receivers come from CIUIC_ALERT_RECEIVERS, which the chart sets from alerts.receivers."""
-    alerts_folder: str = "/etc/deepseekjob/alerts"
+    alerts_dir: str = "/etc/deepseekjob/alerts"
     """Each alert receiver's Secret is mounted in a subdirectory of this path, as the files `url` and `secret`."""
     max_correlated_backoff_seconds: int = MAX_CORRELATED_BACKOFF_SECONDS
     """The chart value correlatedFailures.maxBackoffSeconds; 0 turns the backoff off."""
@@ -78,31 +78,31 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         pod_name=text("CIUIC_POD_NAME", ""),
         pod_uid=text("CIUIC_POD_UID", ""),
         hub_host=text("CIUIC_HUB_HOST", f"{release}.{namespace}.svc"),
-        hub_port=_port(environ, "CIUIC_HUB_PORT", Settings.hub_port),
+        hub_port=_parse_port(environ, "CIUIC_HUB_PORT", Settings.hub_port),
         hub_ca_secret=text("CIUIC_HUB_CA_SECRET", f"{release}-hub-ca"),
-        webhook_port=_port(environ, "CIUIC_WEBHOOK_PORT", 0) if environ.get("CIUIC_WEBHOOK_PORT") else None,
-        metrics_port=_port(environ, "CIUIC_METRICS_PORT", Settings.metrics_port),
-        lease_seconds=_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),
+        webhook_port=_parse_port(environ, "CIUIC_WEBHOOK_PORT", 0) if environ.get("CIUIC_WEBHOOK_PORT") else None,
+        metrics_port=_parse_port(environ, "CIUIC_METRICS_PORT", Settings.metrics_port),
+        lease_seconds=_parse_seconds(environ, "CIUIC_LEASE_SECONDS", Settings.lease_seconds),
         kubeconfig=environ.get("KUBECONFIG") or None,
         trainer_image=text("CIUIC_TRAINER_IMAGE", ""),
         log_level=level,
-        receivers=_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
-        alerts_folder=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),
+        receivers=_parse_receivers(environ.get("CIUIC_ALERT_RECEIVERS", "")),
+        alerts_dir=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),
         max_correlated_backoff_seconds=_parse_limit_seconds(
             environ, "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", MAX_CORRELATED_BACKOFF_SECONDS
         ),
-        chaos_allowed=_switch(environ, "CIUIC_CHAOS_ALLOWED"),
+        chaos_allowed=_parse_bool(environ, "CIUIC_CHAOS_ALLOWED"),
     )
 
 
-def _port(environ: Mapping[str, str], name: str, default: int) -> int:
+def _parse_port(environ: Mapping[str, str], name: str, default: int) -> int:
     text = environ.get(name) or str(default)
     if not text.isdecimal() or not 1 <= int(text) <= 65535:
         raise SettingsError(f"{name} is {text!r}; use a port from 1 to 65535")
     return int(text)
 
 
-def _seconds(environ: Mapping[str, str], name: str, default: float) -> float:
+def _parse_seconds(environ: Mapping[str, str], name: str, default: float) -> float:
     text = environ.get(name) or str(default)
     if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) or float(text) < 3:
         raise SettingsError(f"{name} is {text!r}; use a number of seconds, at least 3")
@@ -116,16 +116,16 @@ def _parse_limit_seconds(environ: Mapping[str, str], name: str, default: int) ->
     return int(text)
 
 
-def _switch(environ: Mapping[str, str], name: str) -> bool:
+def _parse_bool(environ: Mapping[str, str], name: str) -> bool:
     text = environ.get(name) or "false"
     if text not in ("true", "false"):
         raise SettingsError(f"{name} is {text!r}; use true or false")
     return text == "true"
 
 
-def _receivers(text: str) -> tuple[Receiver, ...]:
+def _parse_receivers(text: str) -> tuple[Receiver, ...]:
     try:
-        return receivers(text) if text else ()
+        return parse_receivers(text) if text else ()
     except ValueError as error:
         raise SettingsError(
             f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; use a JSON list of {{name, type, language}}: {error}"

@@ -9,8 +9,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, MAX_SKIPS, Condition, JobStatus, LineageLink, State
 
 
-def timestamp(moment: datetime) -> str:
-    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def timestamp(time: datetime) -> str:
+    return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def parse_time(text: str) -> datetime:
@@ -36,16 +36,16 @@ def _make_updater(_constructor: Callable[Fields, JobStatus]) -> Callable[Concate
     return update
 
 
-changed = _make_updater(JobStatus)
+update_status = _make_updater(JobStatus)
 """Return a copy of the status with the given fields replaced, or the same object if no value differs."""
 
 
-def in_state(
+def set_state(
     status: JobStatus, state: State, reason: Reason, message: str, now: datetime, generation: int
 ) -> JobStatus:
     """Return a copy of the job status with the given state, reason and message, and with matching conditions."""
     since = status.state_since if status.state is state and status.state_since else timestamp(now)
-    status = changed(
+    status = update_status(
         status,
         state=state,
         state_since=since,
@@ -54,7 +54,7 @@ def in_state(
         announces_restart=False,
         observed_generation=generation,
     )
-    verdicts = {
+    desired = {
         ConditionKind.RUNNING: state is State.RUNNING,
         ConditionKind.RESTARTING: state is State.RESTARTING,
         ConditionKind.SUSPENDED: state is State.SUSPENDED,
@@ -62,41 +62,41 @@ def in_state(
         ConditionKind.FAILED: state is State.FAILED,
     }
     current = {condition.type: (condition.status, condition.reason) for condition in status.conditions}
-    for kind, holds in verdicts.items():
+    for kind, active in desired.items():
         # Messages contain counters. Following each change would turn every progress update into an immediate write.
-        if current.get(kind) != (str(holds), reason):
-            status = set_condition(status, kind, holds, str(reason), message if holds else "", now)
+        if current.get(kind) != (str(active), reason):
+            status = set_condition(status, kind, active, str(reason), message if active else "", now)
     return status
 
 
-def with_condition(
-    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
+def transition_condition(
+    status: JobStatus, kind: ConditionKind, active: bool, reason: str, message: str, now: datetime, **details: Any
 ) -> JobStatus:
     """Set a condition only if its value changes, so that it keeps the reason and message of its last transition."""
-    if any(condition.type == kind and condition.status == str(holds) for condition in status.conditions):
+    if any(condition.type == kind and condition.status == str(active) for condition in status.conditions):
         return status
-    return set_condition(status, kind, holds, reason, message if holds else "", now, **details)
+    return set_condition(status, kind, active, reason, message if active else "", now, **details)
 
 
 def set_condition(
-    status: JobStatus, kind: ConditionKind, holds: bool, reason: str, message: str, now: datetime, **details: Any
+    status: JobStatus, kind: ConditionKind, active: bool, reason: str, message: str, now: datetime, **details: Any
 ) -> JobStatus:
     """Replace a condition. Its lastTransitionTime is kept unless its value changes."""
     conditions = {condition.type: condition for condition in status.conditions}
     previous = conditions.get(kind)
     since = timestamp(now)
-    if previous is not None and previous.status == str(holds):
+    if previous is not None and previous.status == str(active):
         since = previous.last_transition_time
     conditions[kind] = Condition(
         type=str(kind),
-        status=str(holds),
+        status=str(active),
         reason=reason,
         message=message,
         **details,
         last_transition_time=since,
         observed_generation=status.observed_generation,
     )
-    return changed(status, conditions=tuple(conditions[name] for name in sorted(conditions)))
+    return update_status(status, conditions=tuple(conditions[name] for name in sorted(conditions)))
 
 
 def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
@@ -104,20 +104,24 @@ def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:
     conditions = status.conditions
     if any(condition.observed_generation != generation for condition in conditions):
         conditions = tuple(condition.model_copy(update={"observed_generation": generation}) for condition in conditions)
-    return changed(status, observed_generation=generation, conditions=conditions)
+    return update_status(status, observed_generation=generation, conditions=conditions)
 
 
-def held(status: JobStatus, kind: str) -> Condition | None:
+def find_active_condition(status: JobStatus, kind: str) -> Condition | None:
     """Return the condition of the given type if its status is True, otherwise None."""
-    return next((one for one in status.conditions if one.type == kind and one.status == "True"), None)
+    return next(
+        (existing for existing in status.conditions if existing.type == kind and existing.status == "True"), None
+    )
 
 
-def without(status: JobStatus, condition: Condition) -> JobStatus:
+def remove_condition(status: JobStatus, condition: Condition) -> JobStatus:
     """Return a copy of the job status without the given condition, so that it can be set again with new content."""
-    return changed(status, conditions=tuple(one for one in status.conditions if one is not condition))
+    return update_status(
+        status, conditions=tuple(existing for existing in status.conditions if existing is not condition)
+    )
 
 
-def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
+def append_lineage_link(status: JobStatus, link: LineageLink) -> JobStatus:
     """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
 
     S3 records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
@@ -125,16 +129,16 @@ def with_link(status: JobStatus, link: LineageLink) -> JobStatus:
     """
     links, committed = [*status.lineage, link], status.last_committed
     while len(links) > MAX_LINEAGE_LINKS:
-        gone = links.pop(0)
-        if committed is None or gone.attempt > committed.attempt:
+        dropped = links.pop(0)
+        if committed is None or dropped.attempt > committed.attempt:
             links[0] = links[0].model_copy(
                 update={
-                    "parent": gone.parent,
-                    "restored": gone.restored,
-                    "skips": (*gone.skips, *links[0].skips)[-MAX_SKIPS:],
+                    "parent": dropped.parent,
+                    "restored": dropped.restored,
+                    "skips": (*dropped.skips, *links[0].skips)[-MAX_SKIPS:],
                 }
             )
-    return changed(status, lineage=tuple(links))
+    return update_status(status, lineage=tuple(links))
 
 
 def has_made_progress(status: JobStatus) -> bool:

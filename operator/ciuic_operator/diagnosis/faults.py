@@ -26,12 +26,12 @@ DISRUPTIONS = frozenset(
 )
 """These failures are not caused by the job, so they do not count toward its restart limit."""
 
-JUDGED = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
+INFERRED_REASONS = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
 """These faults are inferred while the ranks are still running, so they can be false positives."""
 
 IMAGE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 CONFIG_REASONS = frozenset({"CreateContainerConfigError", "CreateContainerError", "RunContainerError"})
-RESTART_WAITS = IMAGE_REASONS | CONFIG_REASONS | {"CrashLoopBackOff"}
+RESTART_WAIT_REASONS = IMAGE_REASONS | CONFIG_REASONS | {"CrashLoopBackOff"}
 """These waiting reasons mean that a terminated container will not restart immediately."""
 
 EVICTIONS = frozenset(
@@ -61,80 +61,84 @@ class Fault:
     fingerprint: str = ""
     kind: FailureKind = FailureKind.OTHER
     seconds_ago: float = 0.0
-    known_seconds_ago: float = 0.0
+    reported_seconds_ago: float = 0.0
     """The operator received the report of the fault this many seconds ago."""
-    evidence: str | None = None
+    diagnostics_uri: str | None = None
     """The diagnostics collected for the fault are stored at this URI."""
     checkpoint: CheckpointId | None = None
     """The checkpoint that could not be restored."""
     nodes: int = 1
     """This many nodes failed together. If there are several, no single node is blamed."""
-    free: bool = False
+    correlated: bool = False
     """True if many jobs failed together, in which case the fault does not count toward the restart limit."""
 
     @property
-    def counted(self) -> bool:
-        return self.reason not in DISRUPTIONS and not self.free
+    def counts_toward_limit(self) -> bool:
+        return self.reason not in DISRUPTIONS and not self.correlated
 
 
-def faults(world: World) -> list[Fault]:
+def find_faults(world: World) -> list[Fault]:
     """Return the faults of the running attempt, with the most likely root cause first.
 
     When one rank dies, the others soon fail with connection errors. Pod-level faults therefore come first, followed by
     rank failures from oldest to newest.
     """
     status = world.job.status
-    found: list[Fault] = []
-    current, reports = world.current, world.reports
+    detected: list[Fault] = []
+    current, reports = world.current_pods, world.reports
     steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
-    for slot in _troubled(world):
+    for slot in _find_unhealthy_slots(world):
         if slot not in current:
-            found.append(pod_fault(world, slot, _just_ended(world, slot)))
-        elif _restart_waits(world, slot):
-            found.append(_container_fault(current[slot], "the container exited"))
+            detected.append(classify_pod_fault(world, slot, _find_newly_terminated_pod(world, slot)))
+        elif _is_awaiting_restart(world, slot):
+            detected.append(_build_container_fault(current[slot], "the container exited"))
         else:
-            known = world.heard[slot].heard_seconds_ago
-            found.extend(
-                replace(fault, seconds_ago=fault.seconds_ago + known, known_seconds_ago=known)
-                for fault in _agent_faults(reports[slot], current[slot], slot, status.attempt, steps)
+            report_age = world.slot_agents[slot].heartbeat_age_seconds
+            detected.extend(
+                replace(fault, seconds_ago=fault.seconds_ago + report_age, reported_seconds_ago=report_age)
+                for fault in _find_agent_faults(reports[slot], current[slot], slot, status.attempt, steps)
             )
-    if found:
+    if detected:
         # A pod that is still terminating may already have caused ranks in other pods to stop.
-        leaving = [pod for pod in current.values() if pod.status_reason in EVICTIONS or is_ending(world, pod)]
-        found = [pod_fault(world, pod.slot, pod) for pod in leaving] + found + [*broken_gpus(world)]
-    gone = [fault for fault in found if fault.rank is None]
-    rest = [fault for fault in found if fault.rank is not None]
-    return gone + sorted(
-        rest, key=lambda fault: (-fault.seconds_ago, fault.reason is not Reason.RANK_KILLED, fault.slot)
+        terminating = [
+            pod for pod in current.values() if pod.status_reason in EVICTIONS or received_sigterm(world, pod)
+        ]
+        detected = (
+            [classify_pod_fault(world, pod.slot, pod) for pod in terminating] + detected + [*find_gpu_faults(world)]
+        )
+    pod_faults = [fault for fault in detected if fault.rank is None]
+    rank_faults = [fault for fault in detected if fault.rank is not None]
+    return pod_faults + sorted(
+        rank_faults, key=lambda fault: (-fault.seconds_ago, fault.reason is not Reason.RANK_KILLED, fault.slot)
     )
 
 
-def _just_ended(world: World, slot: int) -> Pod | None:
+def _find_newly_terminated_pod(world: World, slot: int) -> Pod | None:
     """Return the slot's newest pod, unless its failure is already recorded and it is retained only for its logs."""
-    newest = world.newest.get(slot)
-    known = {entry.incarnation for entry in world.job.status.failure_history}
-    return newest if newest is not None and newest.incarnation not in known else None
+    newest = world.newest_pods.get(slot)
+    recorded = {entry.incarnation for entry in world.job.status.failure_history}
+    return newest if newest is not None and newest.incarnation not in recorded else None
 
 
-def is_ending(world: World, pod: Pod) -> bool:
+def received_sigterm(world: World, pod: Pod) -> bool:
     """Return whether the pod's agent received SIGTERM. During a node shutdown, this happens before the pod status changes."""
     return pod.uid in world.agents and world.agents[pod.uid].report.terminating
 
 
-def _restart_waits(world: World, slot: int) -> bool:
+def _is_awaiting_restart(world: World, slot: int) -> bool:
     """Return whether a pod's trainer container is waiting to restart. A recent heartbeat overrides the pod status."""
-    pod, agent = world.current[slot], world.heard.get(slot)
-    is_heard = agent is not None and agent.fresh
-    is_down = pod.exit_code is not None or pod.waiting_reason in RESTART_WAITS
-    return is_down and pod.running_since is None and not is_heard
+    pod, agent = world.current_pods[slot], world.slot_agents.get(slot)
+    has_heartbeat = agent is not None and agent.fresh
+    is_down = pod.exit_code is not None or pod.waiting_reason in RESTART_WAIT_REASONS
+    return is_down and pod.running_since is None and not has_heartbeat
 
 
-def _troubled(world: World) -> list[int]:
+def _find_unhealthy_slots(world: World) -> list[int]:
     """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
-    current, reports, slots = world.current, world.reports, range(world.job.spec.nodes)
+    current, reports, slots = world.current_pods, world.reports, range(world.job.spec.nodes)
     attempt, running = world.job.status.attempt, AgentState.RUNNING
-    gone = [slot for slot in slots if slot not in current or _restart_waits(world, slot)]
-    unwell = [
+    missing = [slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)]
+    unhealthy = [
         slot
         for slot, report in reports.items()
         if report.state is not running
@@ -142,94 +146,98 @@ def _troubled(world: World) -> list[int]:
         or report.failure is not None
         or report.restore_failed is not None
     ]
-    ended = [slot for slot, report in reports.items() for rank in report.ranks if rank.exit_code is not None]
-    return sorted(slot for slot in {*gone, *unwell, *ended} if slot in slots)
+    exited = [slot for slot, report in reports.items() for rank in report.ranks if rank.exit_code is not None]
+    return sorted(slot for slot in {*missing, *unhealthy, *exited} if slot in slots)
 
 
-def failed_check(report: Report) -> str:
+def describe_preflight_failure(report: Report) -> str:
     """Return the message of the pod's first failed preflight check, or an empty string if none failed."""
     problems = report.preflight.problems if report.preflight is not None else ()
     return problems[0].full_message if problems else ""
 
 
-def unusable(report: Report) -> str:
+def describe_unusable_pod(report: Report) -> str:
     """Return the preflight failure or GPU fault that prevents ranks from running in a pod, or an empty string."""
-    return failed_check(report) or gpu_faults.broken(report)
+    return describe_preflight_failure(report) or gpu_faults.describe_failed_gpu(report)
 
 
-def broken_gpus(world: World) -> Iterator[Fault]:
+def find_gpu_faults(world: World) -> Iterator[Fault]:
     """Yield a fault for each pod with an unusable GPU, which is the likely cause of any rank failure or stall."""
     for slot, report in world.reports.items():
-        if report.gpu_faults and report.attempt == world.job.status.attempt and (why := gpu_faults.broken(report)):
-            pod = world.current[slot]
-            message = f"{why} ({pod.place})"
+        if (
+            report.gpu_faults
+            and report.attempt == world.job.status.attempt
+            and (detail := gpu_faults.describe_failed_gpu(report))
+        ):
+            pod = world.current_pods[slot]
+            message = f"{detail} ({pod.location})"
             yield Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
 
 
-def pod_fault(world: World, slot: int, dead: Pod | None) -> Fault:
+def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     """Classify why a pod has terminated or is terminating. The pod is None if it no longer exists."""
-    if dead is None:
+    if pod is None:
         return Fault(
             reason=Reason.POD_DELETED, slot=slot, message=f"the pod of slot {slot} no longer exists", fingerprint="gone"
         )
-    node = world.nodes.get(dead.node or "")
-    where = f"pod {dead.name} (slot {slot}, node {dead.node or 'none'})"
-    why = f": {dead.exit_message}" if dead.exit_message else ""
+    node = world.nodes.get(pod.node or "")
+    location = f"pod {pod.name} (slot {slot}, node {pod.node or 'none'})"
+    detail = f": {pod.exit_message}" if pod.exit_message else ""
     # The taint may come from a node failure or from an administrator.
-    by_taint = dead.status_reason == "DeletionByTaintManager"
-    has_no_node = dead.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
-    if remedy := evictions.remedy(dead.status_message):
-        reason, verb = Reason.STORAGE_EXCEEDED, f"was evicted: {dead.status_message.rstrip('.')}; {remedy}"
-    elif dead.status_reason in EVICTIONS:
-        why = f": {dead.status_message}" if dead.status_message else why
-        reason, verb = Reason.POD_EVICTED, f"was evicted ({dead.status_reason}){why}"
+    by_taint = pod.status_reason == "DeletionByTaintManager"
+    has_no_node = pod.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
+    if remedy := evictions.suggest_remedy(pod.status_message):
+        reason, outcome = Reason.STORAGE_EXCEEDED, f"was evicted: {pod.status_message.rstrip('.')}; {remedy}"
+    elif pod.status_reason in EVICTIONS:
+        detail = f": {pod.status_message}" if pod.status_message else detail
+        reason, outcome = Reason.POD_EVICTED, f"was evicted ({pod.status_reason}){detail}"
     elif has_no_node or (node is not None and node.unreachable) or (by_taint and (node is None or not node.ready)):
-        reason, verb = Reason.NODE_LOST, "was lost because its node is unavailable"
-    elif dead.deleting and node is not None and node.leaving:
-        reason, verb = Reason.POD_EVICTED, f"was drained from a terminating node (taint {node.leaving})"
+        reason, outcome = Reason.NODE_LOST, "was lost because its node is unavailable"
+    elif pod.deleting and node is not None and node.termination_taint:
+        reason, outcome = Reason.POD_EVICTED, f"was drained from a terminating node (taint {node.termination_taint})"
     elif by_taint:
-        reason, verb = Reason.POD_EVICTED, "was evicted because of a node taint"
-    elif dead.deleting:
-        reason, verb = Reason.POD_DELETED, "was deleted"
-    elif is_ending(world, dead):
-        reason, verb = Reason.POD_DELETED, "received SIGTERM"
+        reason, outcome = Reason.POD_EVICTED, "was evicted because of a node taint"
+    elif pod.deleting:
+        reason, outcome = Reason.POD_DELETED, "was deleted"
+    elif received_sigterm(world, pod):
+        reason, outcome = Reason.POD_DELETED, "received SIGTERM"
     else:
-        reason, verb = Reason.POD_FAILED, f"terminated in phase {dead.phase}{why}"
+        reason, outcome = Reason.POD_FAILED, f"terminated in phase {pod.phase}{detail}"
     return Fault(
         reason=reason,
         slot=slot,
-        node=dead.node,
-        incarnation=dead.incarnation,
-        message=f"{where} {verb}",
-        fingerprint=f"{reason}/{dead.phase}",
+        node=pod.node,
+        incarnation=pod.incarnation,
+        message=f"{location} {outcome}",
+        fingerprint=f"{reason}/{pod.phase}",
     )
 
 
-def _container_fault(pod: Pod, why: str) -> Fault:
+def _build_container_fault(pod: Pod, detail: str) -> Fault:
     """Build the fault for a restarted trainer container. Its termination message takes precedence over the given detail."""
-    why = pod.exit_message or why
+    detail = pod.exit_message or detail
     kind = FailureKind.OTHER
     if pod.oom_killed:
         kind = FailureKind.OUT_OF_MEMORY
-        why += "; raise limits.memory of the trainer container in spec.podTemplate"
-    message = f"the container ({pod.place}) restarted and lost its ranks: {why}"
+        detail += "; raise limits.memory of the trainer container in spec.podTemplate"
+    message = f"the container ({pod.location}) restarted and lost its ranks: {detail}"
     return Fault(
         reason=Reason.AGENT_RESTARTED, slot=pod.slot, node=pod.node, message=message, fingerprint="agent", kind=kind
     )
 
 
-def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
+def _find_agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int) -> list[Fault]:
     """Return the faults in one agent report. Exit code 0 before `steps` is a fault; pass 0 steps for a custom script."""
-    where = pod.place
+    location = pod.location
     if report.attempt < attempt:
         # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its state.
-        message = f"the agent ({where}) restarted and lost its ranks"
+        message = f"the agent ({location}) restarted and lost its ranks"
         return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, message=message, fingerprint="agent")]
     if report.attempt > attempt:
         return []
     if report.restore_failed is not None:
         checkpoint = report.restore_failed.checkpoint
-        message = f"checkpoint {checkpoint} could not be restored ({where}): {report.restore_failed.message}"
+        message = f"checkpoint {checkpoint} could not be restored ({location}): {report.restore_failed.message}"
         return [
             Fault(
                 reason=Reason.RESTORE_FAILED,
@@ -242,11 +250,11 @@ def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int)
         ]
     failure = report.failure
     if failure is not None and failure.reason == AGENT_RESTARTED:
-        return [_container_fault(pod, failure.message)]
-    dead = [
+        return [_build_container_fault(pod, failure.message)]
+    failed_ranks = [
         rank for rank in report.ranks if rank.exit_code not in (None, 0) or (rank.exit_code == 0 and rank.step < steps)
     ]
-    faults = [_rank_fault(rank, report, pod, slot, where, steps) for rank in dead]
+    faults = [_build_rank_fault(rank, report, pod, slot, location, steps) for rank in failed_ranks]
     if not faults and failure is not None:
         faults = [
             Fault(
@@ -254,14 +262,14 @@ def _agent_faults(report: Report, pod: Pod, slot: int, attempt: int, steps: int)
                 slot=slot,
                 rank=failure.rank,
                 node=pod.node,
-                message=f"{failure.message} ({where})",
+                message=f"{failure.message} ({location})",
                 fingerprint=failure.fingerprint or failure.reason,
                 kind=failure.kind,
                 seconds_ago=failure.at_seconds_ago,
             )
         ]
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
-        message = f"ranks terminated without an exit code ({where})"
+        message = f"ranks terminated without an exit code ({location})"
         faults = [
             Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, message=message, fingerprint="no exit code")
         ]
@@ -272,29 +280,29 @@ def restore_fingerprint(checkpoint: CheckpointId) -> str:
     return f"restore/{checkpoint}"
 
 
-def _rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, where: str, steps: int) -> Fault:
+def _build_rank_fault(rank: RankState, report: Report, pod: Pod, slot: int, location: str, steps: int) -> Fault:
     failure = report.failure
-    mine = failure is not None and failure.rank in (None, rank.rank)
+    is_same_rank = failure is not None and failure.rank in (None, rank.rank)
     code = rank.exit_code or 0
     if code < 0:
-        reason, verb = Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
+        reason, outcome = Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
     elif code == STOPPED_EXIT_CODE:
-        reason, verb = Reason.RANK_STOPPED, "was stopped by a termination signal"
+        reason, outcome = Reason.RANK_STOPPED, "was stopped by a termination signal"
     elif code == 0:
-        reason, verb = Reason.RANK_STOPPED, "exited early"
+        reason, outcome = Reason.RANK_STOPPED, "exited early"
     else:
-        reason, verb = Reason.RANK_FAILED, f"exited with code {code}"
+        reason, outcome = Reason.RANK_FAILED, f"exited with code {code}"
     after = f" after step {rank.step}" if steps or rank.step else ""
-    cause = f": {failure.cause}" if failure is not None and mine and failure.cause else ""
+    cause = f": {failure.cause}" if failure is not None and is_same_rank and failure.cause else ""
     return Fault(
         reason=reason,
         slot=slot,
         rank=rank.rank,
         node=pod.node,
-        message=f"rank {rank.rank} ({where}) {verb}{after}{cause}",
-        fingerprint=(failure.fingerprint if failure is not None and mine else "") or f"{reason}/{code}",
+        message=f"rank {rank.rank} ({location}) {outcome}{after}{cause}",
+        fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         kind=failure.kind if failure is not None else FailureKind.OTHER,
-        seconds_ago=failure.at_seconds_ago if failure is not None and mine else 0.0,
+        seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
     )
 
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from ciuic_api.gpu_recovery import DRAIN_AND_RESET, REQUIRED_REMEDIES, Remedy
 from ciuic_api.wire.messages import GpuFault, Report
 
-QUIET_SECONDS = 300.0
+NO_OUTPUT_TIMEOUT_SECONDS = 300.0
 """After a GPU fault, ranks that do not report progress count as stalled once they have logged nothing for this long."""
 
-BROKEN: Mapping[int, tuple[str, Remedy]] = {
+FATAL_XIDS: Mapping[int, tuple[str, Remedy]] = {
     46: ("it stopped processing", Remedy.RESET),
     48: ("an uncorrectable memory error", Remedy.RESET),
     62: ("its power management halted", Remedy.RESET),
@@ -31,14 +31,12 @@ BROKEN: Mapping[int, tuple[str, Remedy]] = {
 }
 
 
-def broken(report: Report) -> str:
+def describe_failed_gpu(report: Report) -> str:
     """Describe the first unusable GPU in an agent report, with cause and remedy. Return an empty string if there is none."""
-    for fault in sorted(report.gpu_faults, key=lambda fault: fault.xid not in BROKEN):
-        if fault.xid in BROKEN:
-            why, remedy = BROKEN[fault.xid]
-            return (
-                f"GPU {fault.gpu} has failed: {why} (XID {fault.xid}); {REQUIRED_REMEDIES.get(fault.recovery, remedy)}"
-            )
+    for fault in sorted(report.gpu_faults, key=lambda fault: fault.xid not in FATAL_XIDS):
+        if fault.xid in FATAL_XIDS:
+            cause, remedy = FATAL_XIDS[fault.xid]
+            return f"GPU {fault.gpu} has failed: {cause} (XID {fault.xid}); {REQUIRED_REMEDIES.get(fault.recovery, remedy)}"
         if fault.recovery in REQUIRED_REMEDIES:
             error = f" after XID {fault.xid}" if fault.xid else ""
             return (
@@ -47,13 +45,15 @@ def broken(report: Report) -> str:
     return ""
 
 
-def silent(report: Report) -> str:
+def describe_unresponsive_driver(report: Report) -> str:
     """Return a warning if the NVIDIA driver is not responding, or an empty string. The driver may only be busy."""
-    is_silent = any(fault.unresponsive for fault in report.gpu_faults)
-    return f"the NVIDIA driver is not responding; {Remedy.REBOOT} if this persists" if is_silent else ""
+    unresponsive = any(fault.unresponsive for fault in report.gpu_faults)
+    return f"the NVIDIA driver is not responding; {Remedy.REBOOT} if this persists" if unresponsive else ""
 
 
-def degraded(report: Report) -> str:
+def describe_degraded_gpu(report: Report) -> str:
     """Describe the first GPU that still works but needs a reset, or return an empty string if there is none."""
-    worn: GpuFault | None = next((fault for fault in report.gpu_faults if fault.recovery == DRAIN_AND_RESET), None)
-    return f"GPU {worn.gpu} is degraded; {Remedy.RESET} after the job finishes" if worn else ""
+    degraded_fault: GpuFault | None = next(
+        (fault for fault in report.gpu_faults if fault.recovery == DRAIN_AND_RESET), None
+    )
+    return f"GPU {degraded_fault.gpu} is degraded; {Remedy.RESET} after the job finishes" if degraded_fault else ""

@@ -14,98 +14,112 @@ from dataclasses import dataclass
 
 from ciuic_api.wire.messages import Collective, Stack
 
-INNERMOST = 4
+INNERMOST_FRAMES = 4
 """This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
-COLLECTIVES = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo")
-WAITS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
-ON_HOST = "gloo:"
+COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo")
+FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
+CPU_GROUP_PREFIX = "gloo:"
 """Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
-BROUGHT = "ciuic_trainer/train/data/remote_files.py"
+DOWNLOAD_MODULE = "ciuic_trainer/train/data/remote_files.py"
 """A stack frame in this module means that the rank is waiting for its agent to download a file from S3."""
-MEETING = "ciuic_trainer/train/base/device.py", "join_process_group"
+RENDEZVOUS_FRAME = "ciuic_trainer/train/base/device.py", "join_process_group"
 """Ranks of the built-in trainer wait for the rendezvous in this file and function."""
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Culprit:
+class Suspect:
     """A suspect rank confirms that a stall is a hang. `rank` is None if collectives mismatch but no single rank is to blame."""
 
     rank: int | None
-    why: str
-    place: str
+    explanation: str
+    location: str
     """The code location of the hang omits line numbers, so that repeats of the same hang compare equal."""
 
 
-def named(stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Culprit | None:
+def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
     """Return the rank that most likely blocks the others, or None. `positions` maps each rank to its (step, micro-step)."""
     stopped = [stack for stack in stacks if _is_stopped(stack)]
     if stopped:
-        return Culprit(rank=stopped[0].rank, why="its process is stopped by a signal", place="stopped")
-    read = [stack for stack in stacks if stack.frames]
-    lines = {stack.frames[0] for stack in read if _waits_on_device(stack)}
-    waiting = [stack for stack in read if waits_for_others(stack) or stack.frames[0] in lines]
-    absent = [stack for stack in read if not waits_for_others(stack) and stack.frames[0] not in lines]
-    held = [stack for stack in stacks if not stack.frames and stack.process_state == "D"]
-    if waiting and held:
-        return Culprit(rank=held[0].rank, why="it is blocked in the kernel and its stack is unreadable", place="kernel")
+        return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal", location="stopped")
+    readable = [stack for stack in stacks if stack.frames]
+    lines = {stack.frames[0] for stack in readable if _waits_on_device(stack)}
+    waiting = [stack for stack in readable if waits_for_others(stack) or stack.frames[0] in lines]
+    absent = [stack for stack in readable if not waits_for_others(stack) and stack.frames[0] not in lines]
+    uninterruptible = [stack for stack in stacks if not stack.frames and stack.process_state == "D"]
+    if waiting and uninterruptible:
+        return Suspect(
+            rank=uninterruptible[0].rank,
+            explanation="it is blocked in the kernel and its stack is unreadable",
+            location="kernel",
+        )
     if all(stack.collectives for stack in stacks):
         groups = sorted({call.group for stack in stacks for call in stack.collectives})
-        meetings = [meeting for group in groups if (meeting := _meeting(stacks, group)) is not None]
-        if found := _by_records(meetings, stacks, places):
-            return found
-        if any(meeting.missing for meeting in meetings):
+        collectives = [
+            collective for group in groups if (collective := _find_pending_collective(stacks, group)) is not None
+        ]
+        if suspect := _find_suspect_in_records(collectives, stacks, positions):
+            return suspect
+        if any(collective.missing for collective in collectives):
             return (
                 None  # The missing rank is itself blocked in a collective that all ranks of another group have entered.
             )
     if waiting and absent:
-        first = min(absent, key=lambda stack: (places.get(stack.rank, (0, 0)), stack.rank))
-        return _at(first, "it has not entered the collective that the other ranks are waiting in")
+        first = min(absent, key=lambda stack: (positions.get(stack.rank, (0, 0)), stack.rank))
+        return _build_suspect(first, "it has not entered the collective that the other ranks are waiting in")
     if len(waiting) > 1:
-        return _contradiction(waiting, places)
+        return _find_mismatch(waiting, positions)
     return None
 
 
-def _by_records(
-    meetings: Sequence["_Meeting"], stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]
-) -> Culprit | None:
+def _find_suspect_in_records(
+    collectives: Sequence["_PendingCollective"], stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]
+) -> Suspect | None:
     """Find the suspect rank from flight recorder data. Return None if all ranks have entered the blocking collective."""
-    missing = [(stack, meeting) for meeting in meetings for stack in meeting.missing]
-    waiting = {rank for meeting in meetings for rank in meeting.waiting}
-    for stack, meeting in missing:
+    missing = [(stack, collective) for collective in collectives for stack in collective.missing]
+    waiting = {rank for collective in collectives for rank in collective.waiting}
+    for stack, collective in missing:
         if stack.rank not in waiting:  # A rank that waits in another process group is blocked, not the cause.
-            return _at(stack, f"it has not reached {meeting.call}, where the other ranks are waiting")
-    for meeting in meetings:
-        if len(meeting.made) > 1:
-            (most, many), (other, few), *_ = meeting.made.items()
-            if len(many) > len(few):
-                return _at(few[0], f"it called {other} as collective {meeting.number}, but most ranks called {most}")
-            return _contradiction(stacks, places)
-    if not missing or any(meeting.is_complete for meeting in meetings):
+            return _build_suspect(stack, f"it has not reached {collective.call}, where the other ranks are waiting")
+    for collective in collectives:
+        if len(collective.entered) > 1:
+            (most_common, majority), (other, minority), *_ = collective.entered.items()
+            if len(majority) > len(minority):
+                return _build_suspect(
+                    minority[0],
+                    f"it called {other} as collective {collective.number}, but most ranks called {most_common}",
+                )
+            return _find_mismatch(stacks, positions)
+    if not missing or any(collective.all_entered for collective in collectives):
         return None
-    return _in_a_circle(meetings, stacks, places)
+    return _find_suspect_in_deadlock(collectives, stacks, positions)
 
 
-def _in_a_circle(
-    meetings: Sequence["_Meeting"], stacks: Sequence[Stack], places: Mapping[int, tuple[int, int]]
-) -> Culprit:
+def _find_suspect_in_deadlock(
+    collectives: Sequence["_PendingCollective"], stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]
+) -> Suspect:
     """Find the suspect rank in a deadlock where each rank that one process group waits for is blocked in another group."""
-    most, second, *_ = sorted(meetings, key=lambda meeting: -len(meeting.waiting))
-    if len(most.waiting) > len(second.waiting):
-        odd = most.missing[0]
-        its = next(meeting for meeting in meetings if odd.rank in meeting.waiting)
-        return _at(odd, f"it is waiting in {its.call}, but most ranks are in {most.call} of another process group")
-    nobody = Culprit(rank=None, why="ranks wait for each other in different process groups", place="mismatch")
-    return _contradiction(stacks, places) or nobody
+    most_common, second, *_ = sorted(collectives, key=lambda collective: -len(collective.waiting))
+    if len(most_common.waiting) > len(second.waiting):
+        outlier = most_common.missing[0]
+        outlier_collective = next(collective for collective in collectives if outlier.rank in collective.waiting)
+        return _build_suspect(
+            outlier,
+            f"it is waiting in {outlier_collective.call}, but most ranks are in {most_common.call} of another process group",
+        )
+    unattributed = Suspect(
+        rank=None, explanation="ranks wait for each other in different process groups", location="mismatch"
+    )
+    return _find_mismatch(stacks, positions) or unattributed
 
 
 @dataclass(frozen=True)
-class _Meeting:
+class _PendingCollective:
     """This describes the unfinished collective that blocks the ranks of one process group."""
 
     number: int
-    made: Mapping[str, Sequence[Stack]]
+    entered: Mapping[str, Sequence[Stack]]
     """The ranks that entered the collective are grouped by the operation they called, most common first."""
     missing: Sequence[Stack]
     """These ranks have not reached the collective."""
@@ -113,83 +127,89 @@ class _Meeting:
     """These ranks have entered the collective but not completed it."""
 
     @property
-    def is_complete(self) -> bool:
+    def all_entered(self) -> bool:
         """Return whether all ranks entered the collective with the same operation, so none of them is blocking it."""
-        return not self.missing and len(self.made) == 1
+        return not self.missing and len(self.entered) == 1
 
     @property
     def call(self) -> str:
-        return f"{next(iter(self.made))} {self.number}"
+        return f"{next(iter(self.entered))} {self.number}"
 
 
-def _meeting(stacks: Sequence[Stack], group: str) -> _Meeting | None:
+def _find_pending_collective(stacks: Sequence[Stack], group: str) -> _PendingCollective | None:
     """Return a process group's first unfinished collective that has missing ranks, is mismatched or blocks all ranks."""
     calls = [(stack, call) for stack in stacks for call in stack.collectives if call.group == group]
     newest = {stack.rank: (stack, call.number) for stack, call in calls}
     first_open = {stack.rank: (stack, call) for stack, call in reversed(calls) if not call.completed}
     if len(first_open) == len(newest) and len({call.number for _, call in first_open.values()}) > 1:
-        return _left_behind([*first_open.values()])
+        return _find_lagging_collective([*first_open.values()])
     for number in sorted({call.number for _, call in calls if not call.completed}):
-        made: dict[str, list[Stack]] = {}
+        entered: dict[str, list[Stack]] = {}
         for stack, call in calls:
             if call.number == number:
-                made.setdefault(call.operation, []).append(stack)
+                entered.setdefault(call.operation, []).append(stack)
         missing = [stack for stack, last in newest.values() if last < number]
-        all_made_it = [len(alike) for alike in made.values()] == [len(newest)]
+        all_entered = [len(callers) for callers in entered.values()] == [len(newest)]
         # Some ranks may have enqueued later collectives, but those all wait for this one.
-        holds_up = all_made_it and not any(call.completed for _, call in calls if call.number >= number)
-        if holds_up or missing or len(made) > 1:
+        is_blocking = all_entered and not any(call.completed for _, call in calls if call.number >= number)
+        if is_blocking or missing or len(entered) > 1:
             waiting = [stack.rank for stack, call in calls if call.number == number and not call.completed]
-            return _Meeting(number, dict(sorted(made.items(), key=lambda item: -len(item[1]))), missing, waiting)
+            return _PendingCollective(
+                number, dict(sorted(entered.items(), key=lambda item: -len(item[1]))), missing, waiting
+            )
     return None
 
 
-def _left_behind(waits: Sequence[tuple[Stack, Collective]]) -> _Meeting | None:
+def _find_lagging_collective(waits: Sequence[tuple[Stack, Collective]]) -> _PendingCollective | None:
     """Return the collective that waits for a single lagging rank, or None if several ranks are equally far behind."""
-    (late, last), (_, call), *_ = ordered = sorted(waits, key=lambda wait: wait[1].number)
+    (lagging, last), (_, call), *_ = ordered = sorted(waits, key=lambda wait: wait[1].number)
     if last.number == call.number:
         return None
     ahead = [stack for stack, _ in ordered[1:]]
-    return _Meeting(call.number, {call.operation: ahead}, [late], [stack.rank for stack in ahead])
+    return _PendingCollective(call.number, {call.operation: ahead}, [lagging], [stack.rank for stack in ahead])
 
 
-def _contradiction(waiting: Sequence[Stack], places: Mapping[int, tuple[int, int]]) -> Culprit | None:
+def _find_mismatch(waiting: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
     """Find the suspect when all ranks wait but in different calls or steps. Return None for asynchronous GPU collectives."""
     if any(map(_waits_on_device, waiting)):
         return None
-    callers = Counter(caller(stack) for stack in waiting)
+    callers = Counter(get_caller_frames(stack) for stack in waiting)
     if len(callers) > 1:
-        (most, count), (_, second) = callers.most_common(2)
+        (most_common, count), (_, second) = callers.most_common(2)
         if count > second:
-            few = next(stack for stack in waiting if caller(stack) != most)
-            return _at(few, "it is in a different collective than most ranks")
-    behind = min(places.get(stack.rank, (0, 0)) for stack in waiting)
-    late = [stack for stack in waiting if places.get(stack.rank, (0, 0)) == behind]
-    if len(late) < len(waiting):
-        return _at(late[0], f"it is behind the others, at step {behind[0]}, micro-step {behind[1]}")
+            minority = next(stack for stack in waiting if get_caller_frames(stack) != most_common)
+            return _build_suspect(minority, "it is in a different collective than most ranks")
+    behind = min(positions.get(stack.rank, (0, 0)) for stack in waiting)
+    lagging = [stack for stack in waiting if positions.get(stack.rank, (0, 0)) == behind]
+    if len(lagging) < len(waiting):
+        return _build_suspect(lagging[0], f"it is behind the others, at step {behind[0]}, micro-step {behind[1]}")
     if len(callers) > 1:
-        return Culprit(rank=None, why="the ranks wait in different collectives", place="mismatch")
+        return Suspect(rank=None, explanation="the ranks wait in different collectives", location="mismatch")
     return None
 
 
-def _at(stack: Stack, why: str) -> Culprit:
+def _build_suspect(stack: Stack, explanation: str) -> Suspect:
     if not stack.frames:
-        return Culprit(rank=stack.rank, why=why, place="unread")
+        return Suspect(rank=stack.rank, explanation=explanation, location="unread")
     kernel = ", blocked in the kernel" if stack.process_state == "D" else ""
-    return Culprit(rank=stack.rank, why=f"{why}: {stack.frames[0]}{kernel}", place=_without_line(stack.frames[0]))
+    return Suspect(
+        rank=stack.rank,
+        explanation=f"{explanation}: {stack.frames[0]}{kernel}",
+        location=_strip_line_number(stack.frames[0]),
+    )
 
 
-def wait_for_storage(stacks: Sequence[Stack]) -> list[int]:
+def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:
     """Return the ranks that wait for an S3 download if all other ranks wait for them, otherwise an empty list."""
     if any(map(_is_stopped, stacks)):
         return []
-    if not all(_waits_for_file(one) or waits_for_others(one) or _waits_on_device(one) for one in stacks):
+    if not all(_waits_for_file(stack) or waits_for_others(stack) or _waits_on_device(stack) for stack in stacks):
         return []
     return [stack.rank for stack in stacks if _waits_for_file(stack)]
 
 
 def _waits_for_file(stack: Stack) -> bool:
-    return any(frame.startswith(BROUGHT) for frame in stack.frames)
+    return any(frame.startswith(DOWNLOAD_MODULE) for frame in stack.frames)
 
 
 def _is_stopped(stack: Stack) -> bool:
@@ -198,25 +218,28 @@ def _is_stopped(stack: Stack) -> bool:
 
 def _waits_on_device(stack: Stack) -> bool:
     """Return whether the rank has an unfinished GPU collective, which is asynchronous and not visible in its stack trace."""
-    return any(not call.completed and not call.group.startswith(ON_HOST) for call in stack.collectives)
+    return any(not call.completed and not call.group.startswith(CPU_GROUP_PREFIX) for call in stack.collectives)
 
 
 def waits_for_others(stack: Stack) -> bool:
-    return any(_is_wait(frame) for frame in stack.frames[:INNERMOST])
+    return any(_is_wait(frame) for frame in stack.frames[:INNERMOST_FRAMES])
 
 
-def caller(stack: Stack) -> tuple[str, ...]:
+def get_caller_frames(stack: Stack) -> tuple[str, ...]:
     """Return the stack frames that called the collective, excluding frames of communication libraries."""
     return tuple(frame for frame in stack.frames if not _is_wait(frame))[:CALLER_FRAMES]
 
 
 def _is_wait(frame: str) -> bool:
-    place, _, function = frame.rpartition(" ")
-    if any(part in place for part in COLLECTIVES) or (place.rpartition(":")[0], function) == MEETING:
+    location, _, function = frame.rpartition(" ")
+    if (
+        any(part in location for part in COLLECTIVE_PATHS)
+        or (location.rpartition(":")[0], function) == RENDEZVOUS_FRAME
+    ):
         return True
-    return function.rpartition(".")[2] in WAITING_FUNCTIONS and place.startswith(WAITS)
+    return function.rpartition(".")[2] in WAITING_FUNCTIONS and location.startswith(FRAMEWORK_PATHS)
 
 
-def _without_line(frame: str) -> str:
-    place, _, function = frame.rpartition(" ")
-    return f"{place.rpartition(':')[0]} {function}"
+def _strip_line_number(frame: str) -> str:
+    location, _, function = frame.rpartition(" ")
+    return f"{location.rpartition(':')[0]} {function}"

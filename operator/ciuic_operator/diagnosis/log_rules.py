@@ -12,9 +12,9 @@ from ciuic_api.spec.watchdog import WatchdogMode
 from ciuic_api.wire.messages import AgentState, FailureKind, LogObservation, Report
 from ciuic_operator.core.model import Job, World
 
-SETTLED_SECONDS = 20.0
+MIN_STALL_SECONDS = 20.0
 """A built-in log rule triggers only if the rank has stalled for this many seconds after printing the matching line."""
-WITH_LINE_SECONDS = 30.0
+STALL_WINDOW_SECONDS = 30.0
 """A stall that begins within this many seconds of a log line is attributed to that line.
 
 The window exceeds the minimum stall time because collecting stack traces can produce output, which resets the stall timer.
@@ -36,63 +36,65 @@ class Finding:
         return self.rule.name if self.rank is None else f"{self.rule.name}/{self.rank}"
 
 
-def followed(job: Job) -> tuple[LogRule, ...]:
+def get_active_rules(job: Job) -> tuple[LogRule, ...]:
     """Return the job's valid log rules, followed by the built-in rules that they do not override by name."""
     if not job.watchdog:
         return ()
-    own = tuple(rule for rule in job.watching.log_rules if rule.pattern_error is None)
-    return own + tuple(rule for rule in BUILTIN_RULES if rule.name not in {one.name for one in own})
+    custom = tuple(rule for rule in job.watchdog_config.log_rules if rule.pattern_error is None)
+    return custom + tuple(rule for rule in BUILTIN_RULES if rule.name not in {item.name for item in custom})
 
 
-def acts(job: Job, finding: Finding) -> bool:
+def requires_action(job: Job, finding: Finding) -> bool:
     """Return whether a triggered log rule restarts or fails the job instead of only producing a warning."""
     if finding.rule.action is LogAction.RESTART:
-        return job.watching.mode is WatchdogMode.RESTART
+        return job.watchdog_config.mode is WatchdogMode.RESTART
     return finding.rule.action is LogAction.FAIL
 
 
-def said(world: World) -> Iterator[Finding]:
+def find_matches(world: World) -> Iterator[Finding]:
     """Yield one matching log line per rule: the one already reported in the job's condition, or else the oldest."""
-    reports = _reports(world, AgentState.RUNNING, AgentState.EXITED)
+    reports = _select_reports(world, AgentState.RUNNING, AgentState.EXITED)
     reported = next(
-        (one.findings for one in world.job.status.conditions if one.type == ConditionKind.LOG_RULE_TRIGGERED), ()
+        (item.findings for item in world.job.status.conditions if item.type == ConditionKind.LOG_RULE_TRIGGERED), ()
     )
-    for rule in followed(world.job) if reports else ():
+    for rule in get_active_rules(world.job) if reports else ():
         if rule.expects_line:
             continue
-        found = [
+        findings = [
             Finding(
                 rule=rule,
-                message=f"rank {seen.rank} ({world.current[slot].place}) triggered log rule {rule.name}: {seen.line}",
+                message=f"rank {observation.rank} ({world.current_pods[slot].location}) triggered log rule {rule.name}: {observation.line}",
                 slot=slot,
-                rank=seen.rank,
-                kind=seen.kind,
-                seconds_ago=seen.first_seconds_ago + world.heard[slot].heard_seconds_ago,
+                rank=observation.rank,
+                kind=observation.kind,
+                seconds_ago=observation.first_seconds_ago + world.slot_agents[slot].heartbeat_age_seconds,
             )
             for slot, report in reports.items()
-            for seen in report.log
-            if _is_of(rule, seen) and seen.seen_seconds_ago is not None
-            if not any(rank.rank == seen.rank and rank.exit_code == 0 for rank in report.ranks)
-            if rule not in BUILTIN_RULES or _stands_still(world, report, seen)
+            for observation in report.log
+            if _matches_rule(rule, observation) and observation.seen_seconds_ago is not None
+            if not any(rank.rank == observation.rank and rank.exit_code == 0 for rank in report.ranks)
+            if rule not in BUILTIN_RULES or _is_stalled_since_line(world, report, observation)
         ]
-        if found:
+        if findings:
             # Ranks often print the same line together, so which one appears oldest can change between reports.
-            yield max(found, key=lambda one: (one.key in reported, one.seconds_ago))
+            yield max(findings, key=lambda item: (item.key in reported, item.seconds_ago))
 
 
-def unsaid(world: World) -> Iterator[Finding]:
+def find_missing_lines(world: World) -> Iterator[Finding]:
     """Yield a finding for each log rule whose expected line was not printed in time."""
-    reports = _reports(world, AgentState.RUNNING)
+    reports = _select_reports(world, AgentState.RUNNING)
     if len(reports) < world.job.spec.nodes:
         return
-    if not all(world.heard[slot].fresh for slot in reports):
+    if not all(world.slot_agents[slot].fresh for slot in reports):
         return
-    for rule in followed(world.job):
-        seen = [one for report in reports.values() for one in report.log if _is_of(rule, one)]
-        if not rule.expects_line or len(seen) < len(reports) or any(one.stopped for one in seen):
+    for rule in get_active_rules(world.job):
+        observations = [item for report in reports.values() for item in report.log if _matches_rule(rule, item)]
+        if not rule.expects_line or len(observations) < len(reports) or any(item.stopped for item in observations):
             continue
-        newest = min((one.seen_seconds_ago for one in seen if one.seen_seconds_ago is not None), default=None)
-        watched = min(one.watched_seconds for one in seen)
+        newest = min(
+            (item.seen_seconds_ago for item in observations if item.seen_seconds_ago is not None), default=None
+        )
+        watched = min(item.watched_seconds for item in observations)
         if newest is None and rule.expect_within_seconds is not None and watched > rule.expect_within_seconds:
             message = (
                 f"no rank printed a line matching log rule {rule.name} within {rule.expect_within_seconds} s"
@@ -107,31 +109,34 @@ def unsaid(world: World) -> Iterator[Finding]:
             yield Finding(rule=rule, message=message, slot=None, rank=None, seconds_ago=newest)
 
 
-def _is_of(rule: LogRule, seen: LogObservation) -> bool:
+def _matches_rule(rule: LogRule, observation: LogObservation) -> bool:
     """Return whether an agent's log observation used the rule's current pattern. Older agents do not report the pattern."""
-    return seen.name == rule.name and seen.pattern in ("", rule.pattern)
+    return observation.name == rule.name and observation.pattern in ("", rule.pattern)
 
 
-def _reports(world: World, *states: AgentState) -> dict[int, Report]:
+def _select_reports(world: World, *states: AgentState) -> dict[int, Report]:
     """Return the current attempt's reports that have log observations and one of the given agent states, keyed by slot."""
     status = world.job.status
     if not status.ranks_started:
         return {}
     return {
         slot: report
-        for slot, report in world.speaking.items()
+        for slot, report in world.log_reports.items()
         if report.attempt == status.attempt and report.state in states
     }
 
 
-def _stands_still(world: World, report: Report, seen: LogObservation) -> bool:
+def _is_stalled_since_line(world: World, report: Report, observation: LogObservation) -> bool:
     """Return whether a rank has been stalled since it printed the matching log line.
 
     A rank that does not report progress may log rarely, so it counts as stalled only if all ranks stopped logging then.
     """
-    rank = next((one for one in report.ranks if one.rank == seen.rank and one.exit_code is None), None)
-    if rank is None or seen.first_seconds_ago < SETTLED_SECONDS:
+    rank = next((item for item in report.ranks if item.rank == observation.rank and item.exit_code is None), None)
+    if rank is None or observation.first_seconds_ago < MIN_STALL_SECONDS:
         return False
-    line_seconds_ago = seen.seen_seconds_ago or 0.0
-    still = (rank.stalled_seconds, world.quiet_seconds)
-    return any(seconds >= SETTLED_SECONDS and line_seconds_ago - seconds <= WITH_LINE_SECONDS for seconds in still)
+    line_seconds_ago = observation.seen_seconds_ago or 0.0
+    stall_durations = (rank.stalled_seconds, world.inactive_seconds)
+    return any(
+        seconds >= MIN_STALL_SECONDS and line_seconds_ago - seconds <= STALL_WINDOW_SECONDS
+        for seconds in stall_durations
+    )

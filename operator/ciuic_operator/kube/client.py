@@ -16,11 +16,11 @@ from ciuic_api.names import LABEL_JOB
 from ciuic_operator.core.errors import LeaseLost, NotFound
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
-from .objects import PodRecord, pod_record
+from .objects import PodRecord, parse_pod
 from .transport import CALL_SECONDS, Query, Transport
 
 JsonObject = dict[str, Any]
-PAGE = 500
+PAGE_SIZE = 500
 WATCH_SECONDS = 290
 """The API server closes a watch after this many seconds. The client then resumes from the last resourceVersion."""
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
@@ -80,7 +80,7 @@ RULES = (
 )
 
 
-class Calls(Protocol):
+class HttpTransport(Protocol):
     """The Kubernetes client needs this subset of the HTTP transport."""
 
     async def call(
@@ -96,7 +96,7 @@ class Calls(Protocol):
         allow: Callable[[], None] = lambda: None,
     ) -> bytes: ...
 
-    def lines(self, path: str, query: Query, silence_seconds: float) -> AsyncGenerator[bytes]: ...
+    def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]: ...
 
 
 class ListMeta(msgspec.Struct, frozen=True, rename="camel"):
@@ -167,7 +167,9 @@ _decode_review = msgspec.json.Decoder(_Review).decode
 
 
 class Kube:
-    def __init__(self, transport: Transport | Calls, may_write: Callable[[], bool], write_seconds: float) -> None:
+    def __init__(
+        self, transport: Transport | HttpTransport, may_write: Callable[[], bool], write_seconds: float
+    ) -> None:
         self._transport = transport
         self._may_write = may_write
         self._write_seconds = write_seconds
@@ -189,10 +191,10 @@ class Kube:
             body=body,
             content_type=content_type,
             seconds=seconds or self._write_seconds,
-            allow=self._allow,
+            allow=self._require_leadership,
         )
 
-    def _allow(self) -> None:
+    def _require_leadership(self) -> None:
         if not self._may_write():
             raise LeaseLost("cannot write to the API server without holding the leader Lease")
 
@@ -204,13 +206,13 @@ class Kube:
     async def list_job_keys(self) -> tuple[int, tuple[JobKey, ...]]:
         """List the metadata of all jobs. Return the list's resourceVersion and the identity of each job."""
         keys: list[JobKey] = []
-        query = [("limit", str(PAGE))]
+        query = [("limit", str(PAGE_SIZE))]
         while True:
             page = _decode_jobs(await self._transport.call("GET", JOBS.path(), query, accept=METADATA_LIST))
             keys += [item.metadata for item in page.items or ()]
             if not page.metadata.next_page:
                 return int(page.metadata.resource_version), tuple(keys)
-            query = [("limit", str(PAGE)), ("continue", page.metadata.next_page)]
+            query = [("limit", str(PAGE_SIZE)), ("continue", page.metadata.next_page)]
 
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject:
         """Replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
@@ -229,15 +231,15 @@ class Kube:
 
     async def pages(self, resource: Resource) -> AsyncIterator[Page]:
         """List all objects of a resource page by page. Raises Gone if the continue token expires."""
-        query = [("limit", str(PAGE)), *_selector(resource)]
+        query = [("limit", str(PAGE_SIZE)), *_selector(resource)]
         while True:
             page = _decode_page(await self._transport.call("GET", resource.path(), query, seconds=60.0))
             yield page
             if not page.metadata.next_page:
                 return
-            query = [("limit", str(PAGE)), ("continue", page.metadata.next_page), *_selector(resource)]
+            query = [("limit", str(PAGE_SIZE)), ("continue", page.metadata.next_page), *_selector(resource)]
 
-    def watch(self, resource: Resource, version: str, silence_seconds: float) -> AsyncGenerator[bytes]:
+    def watch(self, resource: Resource, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         query = [
             ("watch", "true"),
             ("allowWatchBookmarks", "true"),
@@ -245,10 +247,10 @@ class Kube:
             ("timeoutSeconds", str(WATCH_SECONDS)),
             *_selector(resource),
         ]
-        return self._transport.lines(resource.path(), query, silence_seconds)
+        return self._transport.lines(resource.path(), query, idle_timeout_seconds)
 
     async def get_pod(self, namespace: str, name: str) -> PodRecord:
-        return pod_record(await self._transport.call("GET", PODS.path(namespace, name)))
+        return parse_pod(await self._transport.call("GET", PODS.path(namespace, name)))
 
     async def is_pod_gone(self, namespace: str, name: str, uid: str) -> bool:
         """Return whether the pod with this UID was deleted, even if a new pod has the same name."""
@@ -257,16 +259,16 @@ class Kube:
         except NotFound:
             return True
 
-    async def create_pod(self, namespace: str, body: JsonObject, patient: bool) -> PodRecord:
+    async def create_pod(self, namespace: str, body: JsonObject, wait_for_admission: bool) -> PodRecord:
         """Create a pod. With `wait_for_admission`, the timeout is long enough for slow admission webhooks.
 
         The request may then outlast this process's leadership. That is safe: the new leader creates a pod with a higher
         incarnation and deletes this one.
         """
-        seconds = ADMISSION_SECONDS if patient else None
+        seconds = ADMISSION_SECONDS if wait_for_admission else None
         # By default the API server drops fields that its version does not know.
         query = [("fieldValidation", "Strict")]
-        return pod_record(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
+        return parse_pod(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
         """Update existing labels of a pod. Raises Invalid if the pod with this name has a different UID."""
@@ -276,7 +278,7 @@ class Kube:
             for label, value in labels.items()
         ]
         path, kind = PODS.path(namespace, name), "application/json-patch+json"
-        return pod_record(await self._write("PATCH", path, patch, content_type=kind))
+        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
 
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
         """Delete a pod. Raises Conflict if the pod with this name has a different UID."""
@@ -287,7 +289,7 @@ class Kube:
 
     async def pod_events(self, namespace: str, uid: str) -> tuple[PodEvent, ...]:
         """Return the Kubernetes events of a pod in no particular order."""
-        query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE))]
+        query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE_SIZE))]
         return _decode_events(await self._transport.call("GET", EVENTS.path(namespace), query)).items or ()
 
     # ---- other resources

@@ -22,16 +22,16 @@ from .client import JsonObject
 log = logging.getLogger(__name__)
 
 COMPONENT = "deepseekjob-operator"
-REPEAT_SECONDS = 600.0
-KEPT = 10_000
+DEDUPLICATION_SECONDS = 600.0
+MAX_ENTRIES = 10_000
 MAX_QUEUED_PER_NAMESPACE = 2_000
-AT_ONCE = 4
-AGAIN_SECONDS = 5.0
+WORKERS = 4
+RETRY_SECONDS = 5.0
 MESSAGE_MAX = 1024
 """The API server rejects event messages that are longer than this."""
 
 
-class Events:
+class EventRecorder:
     def __init__(
         self,
         create: Callable[[str, JsonObject], Awaitable[None]],
@@ -42,73 +42,73 @@ class Events:
         self._now = now
         self._clock = clock
         self._sent: OrderedDict[tuple[str, str, str], float] = OrderedDict()
-        self._waiting = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(AT_ONCE)]
+        self._queues = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(WORKERS)]
         """Each queue holds (namespace, event, enqueue time). A job always uses the same queue, so its events stay in order."""
         self._queued: Counter[str] = Counter()
-        self._said = ""
+        self._last_error = ""
 
     def emit(self, job: Job, reason: Reason, message: str, warning: bool) -> None:
         """Queue an event for a job, unless the same reason and message were emitted within the last ten minutes."""
         message = message[:MESSAGE_MAX]
         key = (job.uid, str(reason), message)
         sent = self._sent.get(key)
-        if sent is not None and self._clock() - sent < REPEAT_SECONDS:
+        if sent is not None and self._clock() - sent < DEDUPLICATION_SECONDS:
             return
-        waiting = self._waiting[hash(job.uid) % AT_ONCE]
-        if waiting.qsize() < KEPT and self._queued[job.namespace] < MAX_QUEUED_PER_NAMESPACE:
+        queue = self._queues[hash(job.uid) % WORKERS]
+        if queue.qsize() < MAX_ENTRIES and self._queued[job.namespace] < MAX_QUEUED_PER_NAMESPACE:
             self._queued[job.namespace] += 1
-            waiting.put_nowait((job.namespace, event(job, reason, message, warning, self._now()), self._clock()))
+            queue.put_nowait((job.namespace, build_event(job, reason, message, warning, self._now()), self._clock()))
         self._sent[key] = self._clock()
         self._sent.move_to_end(key)
-        while len(self._sent) > KEPT:
+        while len(self._sent) > MAX_ENTRIES:
             self._sent.popitem(last=False)
 
     async def run(self) -> None:
         """Write queued events to the API server until canceled."""
-        await asyncio.gather(*(self._write(waiting) for waiting in self._waiting))
+        await asyncio.gather(*(self._write(queue) for queue in self._queues))
 
-    async def written(self) -> None:
+    async def flush(self) -> None:
         """Wait until every queued event has been written or dropped."""
-        await asyncio.gather(*(waiting.join() for waiting in self._waiting))
+        await asyncio.gather(*(queue.join() for queue in self._queues))
 
-    async def _write(self, waiting: asyncio.Queue[tuple[str, JsonObject, float]]) -> None:
+    async def _write(self, queue: asyncio.Queue[tuple[str, JsonObject, float]]) -> None:
         while True:
-            namespace, made, since = await waiting.get()
-            while not await self._is_done(namespace, made):
-                if self._clock() - since > REPEAT_SECONDS:
+            namespace, body, queued_at = await queue.get()
+            while not await self._try_write(namespace, body):
+                if self._clock() - queued_at > DEDUPLICATION_SECONDS:
                     break
-                await asyncio.sleep(AGAIN_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
             self._queued -= Counter([namespace])
-            waiting.task_done()
+            queue.task_done()
 
-    async def _is_done(self, namespace: str, made: JsonObject) -> bool:
+    async def _try_write(self, namespace: str, body: JsonObject) -> bool:
         """Try to write an event. Return False if it should be retried, or True if it was written or permanently rejected."""
         try:
             # The operator may have written the same event before it restarted.
             with contextlib.suppress(AlreadyExists):
-                await self._create(namespace, made)
+                await self._create(namespace, body)
         except (Forbidden, Invalid, NotFound) as error:
             log.debug("the API server rejected an event: %s", error)
         except OperatorError as error:
-            self._say(str(error))
+            self._log_transition(str(error))
             return False
         except Exception:  # A bug must drop only this event, not stop the operator.
             log.exception("cannot write a Kubernetes event")
         else:
-            self._say("")
+            self._log_transition("")
         return True
 
-    def _say(self, why: str) -> None:
-        if why and not self._said:
-            log.warning("cannot write Kubernetes events, retrying: %s", why)
-        elif self._said and not why:
+    def _log_transition(self, error: str) -> None:
+        if error and not self._last_error:
+            log.warning("cannot write Kubernetes events, retrying: %s", error)
+        elif self._last_error and not error:
             log.info("writing Kubernetes events works again")
-        self._said = why
+        self._last_error = error
 
 
-def event(job: Job, reason: Reason, message: str, warning: bool, now: datetime) -> JsonObject:
+def build_event(job: Job, reason: Reason, message: str, warning: bool, now: datetime) -> JsonObject:
     """Build an Event manifest. Its name hashes its content and a ten-minute window, so a restart creates no duplicates."""
-    window = int(now.timestamp() // REPEAT_SECONDS)
+    window = int(now.timestamp() // DEDUPLICATION_SECONDS)
     digest = hashlib.sha256(f"{job.uid}/{reason}/{message}/{window}".encode()).hexdigest()[:16]
     stamp = now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     return {

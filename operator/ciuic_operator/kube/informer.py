@@ -16,13 +16,13 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from ciuic_operator.core.backoff import backoff_seconds
-from ciuic_operator.core.errors import Gone, KubeError, Silent, Unavailable
+from ciuic_operator.core.errors import Gone, KubeError, Unavailable, WatchTimeout
 
 from .client import Page
 
 log = logging.getLogger(__name__)
 
-SILENCE_SECONDS = 70.0
+IDLE_TIMEOUT_SECONDS = 70.0
 """A watch that receives nothing for this long is checked with a new list, because an idle cluster may send no bookmarks."""
 BACKOFF_SECONDS = (1.0, 30.0)
 
@@ -35,15 +35,15 @@ class Record(Protocol):
 
 
 R = TypeVar("R", bound=Record)
-Changed = Callable[[R | None, R | None], None]
+ChangeHandler = Callable[[R | None, R | None], None]
 
 
 class Store(Generic[R]):
     """This cache indexes objects of one kind by UID and secondary keys, and calls `on_change(before, after)` for each change."""
 
-    def __init__(self, keys: Mapping[str, Callable[[R], Hashable]], changed: Changed[R]) -> None:
+    def __init__(self, keys: Mapping[str, Callable[[R], Hashable]], on_change: ChangeHandler[R]) -> None:
         self._keys = keys
-        self._changed = changed
+        self._on_change = on_change
         self._by_uid: dict[str, R] = {}
         self._by_key: dict[str, dict[Hashable, dict[str, R]]] = {name: defaultdict(dict) for name in keys}
         self.version = 0
@@ -52,7 +52,7 @@ class Store(Generic[R]):
     def get(self, uid: str) -> R | None:
         return self._by_uid.get(uid)
 
-    def by(self, key: str, value: Hashable) -> Collection[R]:
+    def by_index(self, key: str, value: Hashable) -> Collection[R]:
         return tuple(self._by_key[key].get(value, {}).values())
 
     def __iter__(self) -> Iterator[R]:
@@ -61,17 +61,17 @@ class Store(Generic[R]):
     def __len__(self) -> int:
         return len(self._by_uid)
 
-    def seen(self, record: R) -> None:
+    def update_from_watch(self, record: R) -> None:
         """Cache an object from a watch event and advance the cache's resourceVersion."""
         self.version = max(self.version, record.version)
         self._put(record)
 
-    def learn(self, record: R) -> None:
+    def update_from_response(self, record: R) -> None:
         """Cache an object from an API response, unless the watch has already reported its deletion."""
         if record.uid in self._by_uid or record.version > self.version:
             self._put(record)
 
-    def gone(self, uid: str, version: int = 0) -> None:
+    def remove(self, uid: str, version: int = 0) -> None:
         """Remove a deleted object from the cache."""
         self.version = max(self.version, version)
         before = self._by_uid.pop(uid, None)
@@ -85,12 +85,12 @@ class Store(Generic[R]):
         Return the number of objects that were added, updated or removed.
         """
         listed = {record.uid for record in records}
-        news = sum([self._put(record) for record in records])
-        vanished = [r for r in self._by_uid.values() if r.uid not in listed and r.version <= version]
-        for old in vanished:
-            self.gone(old.uid)
+        changes = sum([self._put(record) for record in records])
+        deleted = [r for r in self._by_uid.values() if r.uid not in listed and r.version <= version]
+        for old in deleted:
+            self.remove(old.uid)
         self.version = max(self.version, version)
-        return news + len(vanished)
+        return changes + len(deleted)
 
     def advance(self, version: int) -> None:
         self.version = max(self.version, version)
@@ -110,7 +110,7 @@ class Store(Generic[R]):
 
     def _notify(self, before: R | None, after: R | None) -> None:
         try:
-            self._changed(before, after)
+            self._on_change(before, after)
         except Exception:  # One object must not stop the watch that all jobs depend on.
             log.exception("cannot handle a change of %.300r", after or before)
 
@@ -171,7 +171,7 @@ class Watch(Generic[R]):
         self._failures = 0
         """This counts the consecutive failures since the last watch event."""
         self._interrupted = False
-        self._unreadable = ""
+        self._last_parse_error = ""
 
     def age(self) -> float:
         """Return the seconds since an event, a bookmark or a list last confirmed that the watch is up to date.
@@ -183,21 +183,21 @@ class Watch(Generic[R]):
     async def run(self) -> None:
         """Keep the cache up to date with list and watch requests until canceled."""
         version: str | None = None
-        silent = False
+        timed_out = False
         while True:
             try:
                 if version is None:
-                    version = await self._list(silent)
-                    silent = False
+                    version = await self._list(timed_out)
+                    timed_out = False
                 version = await self._follow(version)
                 self._failures = 0
-            except Silent:
-                version, silent = None, True
+            except WatchTimeout:
+                version, timed_out = None, True
             except Gone as error:
                 version = None
                 self._failures += 1
                 if self._failures > 1:
-                    await asyncio.sleep(self._pause(error))
+                    await asyncio.sleep(self._retry_delay_seconds(error))
             except (KubeError, msgspec.DecodeError) as error:
                 # Resume from the last event that reached the cache.
                 version = None if version is None else str(max(int(version), self._store.version))
@@ -205,29 +205,29 @@ class Watch(Generic[R]):
                 if not self._interrupted:
                     self._interrupted = True
                     log.warning(f"watch of {self.name} was interrupted: {error}")
-                await asyncio.sleep(self._pause(error))
+                await asyncio.sleep(self._retry_delay_seconds(error))
 
-    def _pause(self, error: Exception) -> float:
+    def _retry_delay_seconds(self, error: Exception) -> float:
         after = error.retry_after if isinstance(error, Unavailable) else 0.0
         return max(after, random.uniform(0.5, 1.0) * backoff_seconds(self._failures, *self._backoff_seconds))
 
-    async def _list(self, after_silence: bool) -> str:
+    async def _list(self, after_timeout: bool) -> str:
         records: list[R] = []
         version = ""
         async for page in self._pages():
-            records += [record for raw in page.items or () if (record := self._parsed(raw)) is not None]
+            records += [record for raw in page.items or () if (record := self._try_parse(raw)) is not None]
             version = page.metadata.resource_version
-        news = self._store.replace(records, int(version))
-        if after_silence and news:
-            log.warning(f"watch of {self.name} missed {news} changes; the cache was refreshed with a list")
+        changes = self._store.replace(records, int(version))
+        if after_timeout and changes:
+            log.warning(f"watch of {self.name} missed {changes} changes; the cache was refreshed with a list")
         else:
-            self._progressed()
+            self._record_progress()
         self.synced.set()
         return version
 
     async def _follow(self, version: str) -> str:
         """Process one watch request until the server closes it, and return the resourceVersion to resume from."""
-        async with contextlib.aclosing(self._stream(version, SILENCE_SECONDS)) as lines:
+        async with contextlib.aclosing(self._stream(version, IDLE_TIMEOUT_SECONDS)) as lines:
             async for line in lines:
                 event = _decode_event(line)
                 if event.type == "ERROR":
@@ -239,24 +239,24 @@ class Watch(Generic[R]):
                 if event.type == "BOOKMARK":
                     self._store.advance(int(meta.resource_version))
                 elif event.type == "DELETED":
-                    self._store.gone(meta.uid, int(meta.resource_version))
-                elif (record := self._parsed(event.object)) is not None:
-                    self._store.seen(record)
+                    self._store.remove(meta.uid, int(meta.resource_version))
+                elif (record := self._try_parse(event.object)) is not None:
+                    self._store.update_from_watch(record)
                 version = meta.resource_version
                 self._failures = 0
-                self._progressed()
+                self._record_progress()
         return version
 
-    def _parsed(self, raw: msgspec.Raw) -> R | None:
+    def _try_parse(self, raw: msgspec.Raw) -> R | None:
         try:
             return self._parse(raw)
         except Exception as error:  # noqa: BLE001 - one object must not stop the watch
-            if str(error) != self._unreadable:
-                self._unreadable = str(error)
+            if str(error) != self._last_parse_error:
+                self._last_parse_error = str(error)
                 log.warning(f"watch of {self.name}: skipping an object that cannot be parsed: {error}")
             return None
 
-    def _progressed(self) -> None:
+    def _record_progress(self) -> None:
         self._progress_at = self._clock()
         if self._interrupted:
             self._interrupted = False

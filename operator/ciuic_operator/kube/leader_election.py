@@ -13,7 +13,7 @@ from collections.abc import Callable
 from datetime import UTC
 from typing import Any, Protocol
 
-from ciuic_operator.core.clock import machine_time
+from ciuic_operator.core.clock import system_time
 from ciuic_operator.core.errors import AlreadyExists, Conflict, Forbidden, KubeError, LeaseLost, LeaseRefused
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 
@@ -28,7 +28,7 @@ MISSED_RENEWALS = 3
 """After this many missed renewals, a candidate checks whether the leader's pod was deleted. Its token briefly outlives it."""
 
 
-class Calls(Protocol):
+class LeaseClient(Protocol):
     """Leader election needs this subset of the Kubernetes client."""
 
     async def get_lease(self, seconds: float) -> JsonObject | None: ...
@@ -45,7 +45,7 @@ def uptime() -> float:
 class Lease:
     def __init__(
         self,
-        calls: Calls,
+        client: LeaseClient,
         *,
         release: str,
         pod_name: str,
@@ -54,7 +54,7 @@ class Lease:
         seconds: float,
         clock: Callable[[], float] = uptime,
     ) -> None:
-        self._calls = calls
+        self._client = client
         self._release = release
         self._pod = f"{pod_name}/{pod_uid}"
         self._pod_uid = pod_uid
@@ -65,16 +65,16 @@ class Lease:
         self._renewed_at = float("-inf")
         self._body: JsonObject = {}
 
-    def held(self) -> bool:
+    def is_held(self) -> bool:
         return self._clock() - self._renewed_at < self._seconds * 2 / 3
 
     @property
-    def pause(self) -> float:
+    def renew_interval_seconds(self) -> float:
         """Return the seconds between Lease renewals. A candidate polls the Lease twice as often."""
         return self._seconds / 10
 
     @property
-    def patience(self) -> float:
+    def request_timeout_seconds(self) -> float:
         """Return the timeout in seconds for Lease requests, which can be slow during an API server or etcd restart."""
         return self._seconds / 6
 
@@ -82,54 +82,54 @@ class Lease:
         """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease."""
         seen: tuple[str, str] | None = None
         seen_at = self._clock()
-        said = ""
+        last_logged = ""
         while True:
-            sentence = ""
+            message = ""
             try:
-                body = await self._calls.get_lease(self.patience)
-                holder, release, renewed, lasts = _read(body)
+                body = await self._client.get_lease(self.request_timeout_seconds)
+                holder, release, renewed, duration_seconds = _parse_lease(body)
                 if body is None or not holder or self._is_predecessor(holder):
-                    if await self._take(body):
+                    if await self._try_acquire(body):
                         return
                 elif (holder, renewed) != seen:
                     if seen is not None and seen[0] == holder and release != self._release:
-                        raise LeaseRefused(_refusal(holder, release))
+                        raise LeaseRefused(_describe_conflict(holder, release))
                     seen, seen_at = (holder, renewed), self._clock()
-                    sentence = f"waiting for the Lease held by {holder}"
-                elif await self._is_abandoned(body, self._clock() - seen_at, lasts):
+                    message = f"waiting for the Lease held by {holder}"
+                elif await self._is_abandoned(body, self._clock() - seen_at, duration_seconds):
                     log.info(
                         "taking over the Lease, which %s has not renewed for %.1f s", holder, self._clock() - seen_at
                     )
-                    if await self._take(body):
+                    if await self._try_acquire(body):
                         return
             except Forbidden:
                 raise
             except KubeError as error:
-                sentence = f"cannot access the leader Lease, retrying: {error}"
-            if sentence and sentence != said:
-                said = sentence
-                log.info(sentence)
-            await asyncio.sleep(self.pause / 2)
+                message = f"cannot access the leader Lease, retrying: {error}"
+            if message and message != last_logged:
+                last_logged = message
+                log.info(message)
+            await asyncio.sleep(self.renew_interval_seconds / 2)
 
-    async def keep(self) -> None:
+    async def keep_renewing(self) -> None:
         """Renew the Lease until canceled. Raises LeaseLost if another process takes it or it cannot be renewed in time."""
-        said = ""
+        last_logged = ""
         while True:
-            await asyncio.sleep(self.pause)
+            await asyncio.sleep(self.renew_interval_seconds)
             try:
                 if (holder := await self._renew()) != self._identity:
                     raise LeaseLost(f"the Lease was lost; its holder is now {holder or 'unset'}")
-                said = ""
+                last_logged = ""
             except KubeError as error:
-                if str(error) != said:
-                    said = str(error)
+                if str(error) != last_logged:
+                    last_logged = str(error)
                     log.warning("the Lease could not be renewed: %s", error)
-            if not self.held():
+            if not self.is_held():
                 raise LeaseLost(f"the Lease could not be renewed for {self._seconds * 2 / 3:.0f} s")
 
-    async def give_up(self) -> None:
+    async def release(self) -> None:
         """Release the Lease during a clean shutdown, so that the next operator does not have to wait for it to expire."""
-        if not self.held():
+        if not self.is_held():
             return
         self._renewed_at = float("-inf")
         try:
@@ -141,61 +141,61 @@ class Lease:
         """Return whether the Lease has expired, or its holder has missed several renewals and its pod was deleted."""
         if unchanged_seconds > duration_seconds:
             return True
-        return unchanged_seconds > MISSED_RENEWALS * self.pause and await self._is_gone(body)
+        return unchanged_seconds > MISSED_RENEWALS * self.renew_interval_seconds and await self._is_holder_deleted(body)
 
     def _is_predecessor(self, holder: str) -> bool:
         """Return whether the Lease holder is this process, after a lost response, or an earlier container of the same pod."""
         same_pod = holder.startswith(f"{self._release}/{self._pod_uid}/")
         return same_pod or holder == self._identity
 
-    async def _is_gone(self, body: JsonObject) -> bool:
+    async def _is_holder_deleted(self, body: JsonObject) -> bool:
         """Return whether the Lease holder's pod was deleted. A pod annotation left by an earlier holder is ignored."""
-        holder, release, *_ = _read(body)
+        holder, release, *_ = _parse_lease(body)
         name, _, uid = str((body["metadata"].get("annotations") or {}).get(ANNOTATION_POD, "")).partition("/")
         if not name or not holder.startswith(f"{release}/{uid}/"):
             return False
-        return await self._calls.is_pod_gone(release.partition("/")[0], name, uid)
+        return await self._client.is_pod_gone(release.partition("/")[0], name, uid)
 
-    async def _take(self, old: JsonObject | None) -> bool:
-        asked_at = self._clock()
+    async def _try_acquire(self, old: JsonObject | None) -> bool:
+        requested_at = self._clock()
         try:
             if old is None:
-                self._body = await self._calls.create_lease(self._as_body(None), self.patience)
+                self._body = await self._client.create_lease(self._build_body(None), self.request_timeout_seconds)
             else:
-                self._body = await self._calls.update_lease(self._as_body(old), self.patience)
+                self._body = await self._client.update_lease(self._build_body(old), self.request_timeout_seconds)
         except (AlreadyExists, Conflict):
             return False
-        self._renewed_at = asked_at
+        self._renewed_at = requested_at
         return True
 
     async def _renew(self) -> str:
         """Renew the Lease if this process still holds it, and return the identity of the current holder."""
-        asked_at = self._clock()
-        holder = await self._update(self._as_body)
-        self._renewed_at = asked_at if holder == self._identity else float("-inf")
+        requested_at = self._clock()
+        holder = await self._update(self._build_body)
+        self._renewed_at = requested_at if holder == self._identity else float("-inf")
         return holder
 
     async def _update(self, write: Callable[[JsonObject], JsonObject]) -> str:
         """Apply a change to the Lease if this process still holds it. Return the holder's identity before the change."""
         try:
-            self._body = await self._calls.update_lease(write(self._body), self.patience)
+            self._body = await self._client.update_lease(write(self._body), self.request_timeout_seconds)
         except Conflict:
             # A conflict can also come from a new annotation or a lost response, so check the holder.
-            body = await self._calls.get_lease(self.patience)
-            holder = _read(body)[0]
+            body = await self._client.get_lease(self.request_timeout_seconds)
+            holder = _parse_lease(body)[0]
             if body is None or holder != self._identity:
                 return holder
-            self._body = await self._calls.update_lease(write(body), self.patience)
+            self._body = await self._client.update_lease(write(body), self.request_timeout_seconds)
         return self._identity
 
-    def _as_body(self, old: JsonObject | None) -> JsonObject:
-        moment = machine_time().astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    def _build_body(self, old: JsonObject | None) -> JsonObject:
+        now = system_time().astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec: dict[str, Any] = dict((old or {}).get("spec") or {})
         if spec.get("holderIdentity") != self._identity:
-            spec["acquireTime"] = moment
+            spec["acquireTime"] = now
             spec["leaseTransitions"] = int(spec.get("leaseTransitions") or 0) + 1
-        lasts = max(1, math.ceil(self._seconds))  # The API accepts only whole seconds.
-        spec |= {"holderIdentity": self._identity, "renewTime": moment, "leaseDurationSeconds": lasts}
+        duration_seconds = max(1, math.ceil(self._seconds))  # The API accepts only whole seconds.
+        spec |= {"holderIdentity": self._identity, "renewTime": now, "leaseDurationSeconds": duration_seconds}
         meta: dict[str, Any] = dict((old or {}).get("metadata") or {"name": LEASE_NAME, "namespace": LEASE_NAMESPACE})
         meta["annotations"] = {
             **(meta.get("annotations") or {}),
@@ -205,7 +205,7 @@ class Lease:
         return {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": meta, "spec": spec}
 
 
-def _read(body: JsonObject | None) -> tuple[str, str, str, float]:
+def _parse_lease(body: JsonObject | None) -> tuple[str, str, str, float]:
     """Return a Lease's holder identity, Helm release, renewal timestamp and duration in seconds."""
     spec = (body or {}).get("spec") or {}
     annotations = ((body or {}).get("metadata") or {}).get("annotations") or {}
@@ -217,9 +217,9 @@ def _read(body: JsonObject | None) -> tuple[str, str, str, float]:
     )
 
 
-def _refusal(holder: str, release: str) -> str:
-    whose = f"the release {release}" if release else holder
+def _describe_conflict(holder: str, release: str) -> str:
+    owner = f"the release {release}" if release else holder
     return (
-        f"an operator of {whose} is already running in this cluster (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder {holder});"
+        f"an operator of {owner} is already running in this cluster (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder {holder});"
         " one operator serves all namespaces, so uninstall one of the two"
     )

@@ -154,7 +154,7 @@ class NodeRecord:
 _decode_pod = msgspec.json.Decoder(_Pod).decode
 _decode_node = msgspec.json.Decoder(_Node).decode
 UNREACHABLE_TAINTS = frozenset({"node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"})
-LEAVING_TAINTS = frozenset(
+TERMINATION_TAINTS = frozenset(
     {
         "ToBeDeletedByClusterAutoscaler",
         "karpenter.sh/disrupted",
@@ -169,21 +169,21 @@ LEAVING_TAINTS = frozenset(
     }
 )
 """These taints are set seconds or minutes before a node is terminated. Taints that only indicate a risk are not included."""
-PASSING_TAINTS = "node.kubernetes.io/"
+CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 """Taints with this prefix reflect temporary node conditions, not which workloads the node is reserved for."""
 
 
-def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
+def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
     """Decode a pod from JSON. Raises msgspec.DecodeError if the input is not a valid pod."""
     pod = _decode_pod(raw)
     meta = pod.metadata
-    container = _trainer(pod)
+    container = _get_trainer_status(pod)
     init = next((status for status in pod.status.init_container_statuses if status.state.waiting), None)
-    waiting, ended = container.state.waiting, container.state.terminated
+    waiting, terminated = container.state.waiting, container.state.terminated
     if init is not None and (waiting is None or waiting.reason in ("PodInitializing", "")):
         waiting = init.state.waiting
-    last_exit = ended or container.last_state.terminated
-    scheduled, disrupted = _condition(pod, "PodScheduled"), _condition(pod, "DisruptionTarget")
+    last_exit = terminated or container.last_state.terminated
+    scheduled, disrupted = _find_condition(pod, "PodScheduled"), _find_condition(pod, "DisruptionTarget")
     return PodRecord(
         uid=meta.uid,
         version=int(meta.resource_version),
@@ -194,9 +194,9 @@ def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
             name=meta.name,
             uid=meta.uid,
             slot=names.parse_slot_label(meta.labels.get(names.LABEL_SLOT)),
-            incarnation=_number(meta.labels.get(names.LABEL_INCARNATION)),
-            avoids=names.parse_node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
-            hub=meta.annotations.get(names.ANNOTATION_AGENT_SERVER, ""),
+            incarnation=_parse_number(meta.labels.get(names.LABEL_INCARNATION)),
+            excluded_nodes=names.parse_node_names(meta.annotations.get(names.ANNOTATION_AVOID, "")),
+            server_identity=meta.annotations.get(names.ANNOTATION_AGENT_SERVER, ""),
             phase=pod.status.phase,
             node=pod.spec.node_name or None,
             deleting=meta.deletion_timestamp is not None,
@@ -209,18 +209,20 @@ def pod_record(raw: bytes | msgspec.Raw) -> PodRecord:
             status_message=pod.status.message.strip(),
             exit_message=_exit_message(container),
             oom_killed=last_exit is not None and last_exit.reason == "OOMKilled",
-            exit_code=ended.exit_code if ended is not None else None,
-            ran_seconds=_seconds(ended.started_at, ended.finished_at) if ended is not None else 0.0,
+            exit_code=terminated.exit_code if terminated is not None else None,
+            ran_seconds=_seconds_between(terminated.started_at, terminated.finished_at)
+            if terminated is not None
+            else 0.0,
             restarts=container.restart_count,
         ),
     )
 
 
-def _seconds(since: datetime | None, until: datetime | None) -> float:
+def _seconds_between(since: datetime | None, until: datetime | None) -> float:
     return (until - since).total_seconds() if since is not None and until is not None else 0.0
 
 
-def node_record(raw: bytes | msgspec.Raw) -> NodeRecord:
+def parse_node(raw: bytes | msgspec.Raw) -> NodeRecord:
     """Decode a node from JSON. Raises msgspec.DecodeError if the input is not a valid node."""
     node = _decode_node(raw)
     ready = next((c.status == "True" for c in node.status.conditions if c.type == "Ready"), False)
@@ -234,12 +236,12 @@ def node_record(raw: bytes | msgspec.Raw) -> NodeRecord:
             ready=ready,
             unreachable=unreachable,
             cordoned=node.spec.unschedulable,
-            leaving=next((t.key for t in node.spec.taints if t.key in LEAVING_TAINTS), ""),
-            likeness=(
+            termination_taint=next((t.key for t in node.spec.taints if t.key in TERMINATION_TAINTS), ""),
+            traits=(
                 *sorted(
                     f"{t.key}:{t.effect}"
                     for t in node.spec.taints
-                    if not t.key.startswith(PASSING_TAINTS) and t.key not in LEAVING_TAINTS
+                    if not t.key.startswith(CONDITION_TAINT_PREFIX) and t.key not in TERMINATION_TAINTS
                 ),
                 *sorted(name for name in node.status.allocatable if "/" in name),
             ),
@@ -247,22 +249,22 @@ def node_record(raw: bytes | msgspec.Raw) -> NodeRecord:
     )
 
 
-def _trainer(pod: _Pod) -> _Container:
-    found = (c for c in pod.status.container_statuses if c.name == names.CONTAINER)
-    return next(found, _Container(name=names.CONTAINER))
+def _get_trainer_status(pod: _Pod) -> _Container:
+    matches = (c for c in pod.status.container_statuses if c.name == names.CONTAINER)
+    return next(matches, _Container(name=names.CONTAINER))
 
 
-def _condition(pod: _Pod, kind: str) -> _Condition | None:
+def _find_condition(pod: _Pod, kind: str) -> _Condition | None:
     return next((c for c in pod.status.conditions if c.type == kind), None)
 
 
-def _number(text: str | None) -> int:
+def _parse_number(text: str | None) -> int:
     return int(text) if text is not None and text.isdecimal() else -1
 
 
 def _exit_message(container: _Container) -> str:
-    ended = container.state.terminated or container.last_state.terminated
-    if ended is None:
+    terminated = container.state.terminated or container.last_state.terminated
+    if terminated is None:
         return ""
-    how = f"{ended.reason or 'Terminated'}, exit code {ended.exit_code}"
-    return f"{how}: {ended.message.strip()}" if ended.message.strip() else how
+    summary = f"{terminated.reason or 'Terminated'}, exit code {terminated.exit_code}"
+    return f"{summary}: {terminated.message.strip()}" if terminated.message.strip() else summary

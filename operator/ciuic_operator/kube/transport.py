@@ -21,19 +21,19 @@ from ciuic_operator.core.errors import (
     Gone,
     Invalid,
     KubeError,
-    Late,
     NotFound,
     OperatorError,
-    Silent,
+    RequestTimeout,
     Unavailable,
+    WatchTimeout,
 )
 
 from .flow_control import FairSemaphore
 
 CONNECT_SECONDS = 5.0
 CALL_SECONDS = 10.0
-CONNECTIONS = 100
-AT_ONCE = 64
+MAX_CONNECTIONS = 100
+MAX_CONCURRENT_REQUESTS = 64
 """At most this many API requests run concurrently. The remaining connections are reserved for watches and the Lease."""
 Query = Sequence[tuple[str, str]]
 
@@ -51,13 +51,13 @@ _decode_status = msgspec.json.Decoder(_Status).decode
 class Transport:
     def __init__(self, client: ApiClient) -> None:
         self._client = client
-        self._turns = FairSemaphore(AT_ONCE)
+        self._permits = FairSemaphore(MAX_CONCURRENT_REQUESTS)
 
     @classmethod
     async def connect(cls, kubeconfig: str | None) -> "Transport":
         """Configure API access from a kubeconfig file, or from the pod's service account if it is None. No request is sent."""
         configuration = Configuration()
-        configuration.connection_pool_maxsize = CONNECTIONS
+        configuration.connection_pool_maxsize = MAX_CONNECTIONS
         try:
             if kubeconfig is None:
                 kubernetes_config.load_incluster_config(client_configuration=configuration)
@@ -68,9 +68,9 @@ class Transport:
                     config_file=kubeconfig, client_configuration=configuration, persist_config=False
                 )
         except kubernetes_config.ConfigException as error:
-            why = str(error).rstrip(".")
+            detail = str(error).rstrip(".")
             raise OperatorError(
-                f"cannot configure API server access: {why}; run the operator in a pod or set KUBECONFIG"
+                f"cannot configure API server access: {detail}; run the operator in a pod or set KUBECONFIG"
             ) from error
         return cls(ApiClient(configuration))
 
@@ -94,7 +94,7 @@ class Transport:
         The timeout `seconds` excludes time in the queue, and `waits=False` bypasses the queue. `allow` is called just
         before sending and may raise to cancel the request.
         """
-        async with self._turns.acquire(_parse_namespace(path)) if waits else nullcontext():
+        async with self._permits.acquire(_parse_namespace(path)) if waits else nullcontext():
             allow()
             return await self._call(method, path, query, body, content_type, accept, seconds)
 
@@ -108,34 +108,34 @@ class Transport:
                 content = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if type(error) is TimeoutError:  # This is the total timeout. Connection timeouts are subclasses.
-                raise Late(f"{method} {path}: no response within {seconds:.0f} s") from error
-            raise _unreachable(method, path, error) from error
+                raise RequestTimeout(f"{method} {path}: no response within {seconds:.0f} s") from error
+            raise _build_connection_error(method, path, error) from error
         if response.status >= 300:
-            raise _refusal(method, path, response, content)
+            raise _build_response_error(method, path, response, content)
         return bytes(content)
 
-    async def lines(self, path: str, query: Query, silence_seconds: float) -> AsyncGenerator[bytes]:
+    async def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         """Yield the lines of a watch stream until the server closes it. Raises WatchTimeout if it is idle for too long.
 
         Close it with contextlib.aclosing: an abandoned stream holds its connection.
         """
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS, sock_read=silence_seconds)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS, sock_read=idle_timeout_seconds)
         try:
             response = await self._send("GET", path, query, None, "application/json", "application/json", timeout)
             async with response:
                 if response.status >= 300:
-                    raise _refusal("WATCH", path, response, await response.read())
-                rest = bytearray()
+                    raise _build_response_error("WATCH", path, response, await response.read())
+                buffer = bytearray()
                 # aiohttp's line iterator fails on lines that are longer than its buffer.
                 async for chunk in response.content.iter_any():
-                    rest += chunk
-                    *whole, rest = rest.split(b"\n")
-                    for line in whole:
+                    buffer += chunk
+                    *complete_lines, buffer = buffer.split(b"\n")
+                    for line in complete_lines:
                         yield bytes(line)
         except aiohttp.SocketTimeoutError as error:
-            raise Silent(f"WATCH {path}: no data received for {silence_seconds:.0f} s") from error
+            raise WatchTimeout(f"WATCH {path}: no data received for {idle_timeout_seconds:.0f} s") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise _unreachable("WATCH", path, error) from error
+            raise _build_connection_error("WATCH", path, error) from error
 
     async def _send(
         self,
@@ -165,22 +165,26 @@ def _parse_namespace(path: str) -> str:
     return path.partition("/namespaces/")[2].partition("/")[0]
 
 
-def _unreachable(method: str, path: str, error: Exception) -> Unavailable:
+def _build_connection_error(method: str, path: str, error: Exception) -> Unavailable:
     return Unavailable(f"{method} {path}: {type(error).__name__} {error}".rstrip())
 
 
-def _refusal(method: str, path: str, response: aiohttp.ClientResponse, content: bytes) -> KubeError:
+def _build_response_error(method: str, path: str, response: aiohttp.ClientResponse, content: bytes) -> KubeError:
     try:
         status = _decode_status(content)
     except msgspec.DecodeError:
         status = _Status(message=content[:200].decode(errors="replace"))
-    words = status.message or response.reason or ""
-    message = f"{method} {path}: {response.status} {words}"
+    server_message = status.message or response.reason or ""
+    message = f"{method} {path}: {response.status} {server_message}"
     if response.status == 429 or response.status >= 500:
         after = response.headers.get("Retry-After", "")
-        return Unavailable(message, words, float(after) if after.isdecimal() else 0.0)
+        return Unavailable(message, server_message, float(after) if after.isdecimal() else 0.0)
     if response.status == 409:
-        return AlreadyExists(message, words) if status.reason == "AlreadyExists" else Conflict(message, words)
+        return (
+            AlreadyExists(message, server_message)
+            if status.reason == "AlreadyExists"
+            else Conflict(message, server_message)
+        )
     kinds: dict[int, type[KubeError]] = {
         400: Invalid,
         401: Forbidden,
@@ -189,4 +193,4 @@ def _refusal(method: str, path: str, response: aiohttp.ClientResponse, content: 
         410: Gone,
         422: Invalid,
     }
-    return kinds.get(response.status, KubeError)(message, words)
+    return kinds.get(response.status, KubeError)(message, server_message)

@@ -16,7 +16,7 @@ from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, SESSION_TOKEN, STORE_KEYS, AgentConfig, StoreConfig
 from ciuic_operator.core.model import Job, PodBody
 
-from .template_merge import merged
+from .template_merge import merge_template
 
 GRACE_SECONDS = 30
 """Ranks get at least this long to write a final checkpoint after SIGTERM, unless the pod's grace period ends first."""
@@ -39,15 +39,15 @@ MARKER_BYTES = 16 * 1024**2
 class Platform:
     """These operator and cluster settings are passed to every rank pod."""
 
-    hub_url: str
-    hub_ca_pem: str
+    server_url: str
+    server_ca_pem: str
     cluster: str
     chaos: bool = False
 
     @property
-    def hub(self) -> str:
+    def server_identity(self) -> str:
         """Return the agent server's URL and CA fingerprint as one string that identifies this operator installation."""
-        return f"{self.hub_url}#{hashlib.sha256(self.hub_ca_pem.encode()).hexdigest()[:12]}"
+        return f"{self.server_url}#{hashlib.sha256(self.server_ca_pem.encode()).hexdigest()[:12]}"
 
 
 def shard_bytes(job: Job) -> int:
@@ -73,17 +73,17 @@ def memory_peers(job: Job) -> int:
     return checkpoint.memory.peers if checkpoint and job.spec.nodes > 1 else 0
 
 
-def memory_tier_problem(job: Job) -> str | None:
+def find_memory_tier_error(job: Job) -> str | None:
     """Return an error message if the memory tier is too small to keep taking snapshots during an S3 outage, otherwise None."""
     peers = memory_peers(job)
     shards = MEMORY_BUFFERS + PEER_BUFFERS * bool(peers)
     needed = shards * shard_bytes(job) * job.spec.ranks_per_node
-    given = memory_tier_bytes(job)
-    if job.spec.training is None or given >= needed:
+    configured = memory_tier_bytes(job)
+    if job.spec.training is None or configured >= needed:
         return None
     remedy = "raise it, remove it, or set checkpoint.memory.peers to 0" if peers else "raise it or remove it"
     return (
-        f"checkpoint.memory.sizeLimit is {given // 2**20} MiB, but {shards} shards of each of the pod's"
+        f"checkpoint.memory.sizeLimit is {configured // 2**20} MiB, but {shards} shards of each of the pod's"
         f" {job.spec.ranks_per_node} ranks need {-(-needed // 2**20)} MiB; {remedy}"
     )
 
@@ -104,8 +104,8 @@ def store_config(namespace: str, name: str, checkpoint: Checkpoint | None) -> St
 
 def grace_seconds(job: Job) -> int:
     """Return the seconds that ranks get to save a checkpoint after SIGTERM: half the pod's grace period, but at least 30."""
-    given: int | None = ((job.spec.pod_template or {}).get("spec") or {}).get("terminationGracePeriodSeconds")
-    return max(GRACE_SECONDS, (given or 0) // 2)
+    configured: int | None = ((job.spec.pod_template or {}).get("spec") or {}).get("terminationGracePeriodSeconds")
+    return max(GRACE_SECONDS, (configured or 0) // 2)
 
 
 def pod_template_hash(job: Job) -> str:
@@ -114,7 +114,7 @@ def pod_template_hash(job: Job) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
-def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
+def build_rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBody:
     """Build the manifest of a rank pod or spare. Raises ValueError if the job's pod settings are invalid.
 
     spec.podTemplate overrides the defaults, and the fields that the operator manages are set last.
@@ -127,8 +127,8 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
         "image": job.spec.image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["python", "-m", "ciuic_trainer.agent"],
-        "env": _environment(job),
-        "resources": _resources(job, vendor.resource),
+        "env": _build_environment(job),
+        "resources": _build_resources(job, vendor.resource),
         "volumeMounts": [
             {"name": "shm", "mountPath": "/dev/shm"},
             {"name": "hub-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
@@ -151,7 +151,10 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
             "containers": [container],
             "volumes": [
                 {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
-                {"name": "hub-token", "projected": {"sources": [{"serviceAccountToken": _token(job)}]}},
+                {
+                    "name": "hub-token",
+                    "projected": {"sources": [{"serviceAccountToken": _build_token_projection(job)}]},
+                },
             ],
         },
     }
@@ -162,23 +165,23 @@ def rank_pod(job: Job, slot: int, incarnation: int, platform: Platform) -> PodBo
     _add_deepspeed(job, pod)
     _add_cache(job, pod)
     _add_rdma(job, pod)
-    pod = merged(pod, without_nulls(job.spec.pod_template or {}))
+    pod = merge_template(pod, without_nulls(job.spec.pod_template or {}))
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
     _request_memory_tier(job, pod)
-    _mark_secret_env(_trainer(pod))
-    _own(job, pod, slot, incarnation, platform)
+    _mark_secret_env(_get_trainer_container(pod))
+    _set_managed_fields(job, pod, slot, incarnation, platform)
     return pod
 
 
-def _token(job: Job) -> dict[str, Any]:
+def _build_token_projection(job: Job) -> dict[str, Any]:
     audience = names.token_audience(job.namespace, job.name, job.uid)
     return {"audience": audience, "expirationSeconds": TOKEN_SECONDS, "path": agent_config.TOKEN_PATH.rsplit("/", 1)[1]}
 
 
-def _environment(job: Job) -> list[dict[str, Any]]:
+def _build_environment(job: Job) -> list[dict[str, Any]]:
     env: list[dict[str, Any]] = [
         {"name": "CIUIC_POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
         {"name": "CIUIC_NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
@@ -194,9 +197,9 @@ def _environment(job: Job) -> list[dict[str, Any]]:
     return env
 
 
-def _resources(job: Job, accelerator: str | None) -> dict[str, Any]:
+def _build_resources(job: Job, accelerator: str | None) -> dict[str, Any]:
     amounts: dict[str, str] = {}
-    if accelerator is not None and not _names_another(job, accelerator):
+    if accelerator is not None and not _requests_fractional_device(job, accelerator):
         amounts[accelerator] = str(job.spec.ranks_per_node)
     rdma = job.spec.network.rdma
     if rdma.mode is RdmaMode.SHARED_DEVICE and rdma.resource_name:
@@ -204,10 +207,12 @@ def _resources(job: Job, accelerator: str | None) -> dict[str, Any]:
     return {"limits": amounts} if amounts else {}  # Requests default to the limits, even if podTemplate overrides them.
 
 
-def _names_another(job: Job, accelerator: str) -> bool:
+def _requests_fractional_device(job: Job, accelerator: str) -> bool:
     """Return whether the pod template requests a fractional GPU, such as `nvidia.com/mig-3g.40gb` or `nvidia.com/gpu.shared`."""
     containers = ((job.spec.pod_template or {}).get("spec") or {}).get("containers") or ()
-    resources = next((one.get("resources") or {} for one in containers if one["name"] == names.CONTAINER), {})
+    resources = next(
+        (container.get("resources") or {} for container in containers if container["name"] == names.CONTAINER), {}
+    )
     parts = (f"{accelerator.partition('/')[0]}/mig-", f"{accelerator}.")
     return any(name.startswith(parts) for name in resources.get("limits") or ())
 
@@ -252,11 +257,11 @@ def _mark_secret_env(container: dict[str, Any]) -> None:
 
 def _add_deepspeed(job: Job, pod: PodBody) -> None:
     """Mount the user's DeepSpeed ConfigMap into the pod, because the operator has no permission to read it."""
-    given = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
-    if given is not None:
-        folder, _, file = deepspeed_config.DEEPSPEED_CONFIG_PATH.rpartition("/")
-        source = {"configMap": {"name": given.name, "items": [{"key": given.key, "path": file}]}}
-        _mount(pod, "deepspeed", folder, source)
+    configured = job.spec.training.deepspeed_config_map if job.spec.training is not None else None
+    if configured is not None:
+        directory, _, file = deepspeed_config.DEEPSPEED_CONFIG_PATH.rpartition("/")
+        source = {"configMap": {"name": configured.name, "items": [{"key": configured.key, "path": file}]}}
+        _mount(pod, "deepspeed", directory, source)
 
 
 def _add_cache(job: Job, pod: PodBody) -> None:
@@ -300,7 +305,7 @@ def _add_default_tolerations(pod: PodBody) -> None:
 
 def _add_to_memory_limit(pod: PodBody, tier_bytes: int) -> None:
     """Add the memory tier to the user's requests and limits, because a memory-backed volume counts toward them."""
-    for owner in (_trainer(pod), pod["spec"]):
+    for owner in (_get_trainer_container(pod), pod["spec"]):
         for kind in ("requests", "limits"):
             amounts = owner.get("resources", {}).get(kind, {})
             if "memory" in amounts:
@@ -309,14 +314,14 @@ def _add_to_memory_limit(pod: PodBody, tier_bytes: int) -> None:
 
 def _request_memory_tier(job: Job, pod: PodBody) -> None:
     """Request at least the memory tier, so that the scheduler reserves it."""
-    resources = _trainer(pod)["resources"]
+    resources = _get_trainer_container(pod)["resources"]
     tier_bytes = memory_tier_bytes(job)
     # If there is a limit, Kubernetes uses it as the default request, and it already includes the tier.
     if tier_bytes and "memory" not in resources.get("limits", {}):
         resources.setdefault("requests", {}).setdefault("memory", str(tier_bytes))
 
 
-def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform) -> None:
+def _set_managed_fields(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform) -> None:
     metadata = pod["metadata"]
     metadata["name"] = names.pod_name(job.name, slot, incarnation)
     metadata["namespace"] = job.namespace
@@ -328,12 +333,12 @@ def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform
             names.LABEL_INCARNATION: str(incarnation),
         }
     )
-    metadata.setdefault("annotations", {})[names.ANNOTATION_AGENT_SERVER] = platform.hub
-    _allow_chaos(metadata["annotations"], platform.chaos)
-    _keep_off(pod, job.keeps_off)
-    _use_last(pod, job.uses_last)
+    metadata.setdefault("annotations", {})[names.ANNOTATION_AGENT_SERVER] = platform.server_identity
+    _set_chaos_annotation(metadata["annotations"], platform.chaos)
+    _exclude_nodes(pod, job.excluded_nodes)
+    _deprioritize_nodes(pod, job.deprioritized_nodes)
     if slot == names.SPARE:
-        _keep_apart(job, pod)
+        _add_spare_anti_affinity(job, pod)
     metadata["ownerReferences"] = [
         {
             "apiVersion": API_VERSION,
@@ -346,18 +351,20 @@ def _own(job: Job, pod: PodBody, slot: int, incarnation: int, platform: Platform
     ]
     # If the agent crashes, the container restarts in the same pod and the memory tier survives.
     pod["spec"]["restartPolicy"] = "OnFailure"
-    env = _trainer(pod).setdefault("env", [])
-    env.append({"name": agent_config.ENV, "value": agent_config.encode(_agent_config(job, incarnation, platform))})
+    env = _get_trainer_container(pod).setdefault("env", [])
+    env.append(
+        {"name": agent_config.ENV, "value": agent_config.encode(_build_agent_config(job, incarnation, platform))}
+    )
 
 
-def _allow_chaos(annotations: dict[str, str], allowed: bool) -> None:
+def _set_chaos_annotation(annotations: dict[str, str], allowed: bool) -> None:
     """Set the fault injection annotation from the operator's setting, overriding any value from the pod template."""
     annotations.pop(names.ANNOTATION_CHAOS, None)
     if allowed:
         annotations[names.ANNOTATION_CHAOS] = "allowed"
 
 
-def _keep_off(pod: PodBody, nodes: tuple[str, ...]) -> None:
+def _exclude_nodes(pod: PodBody, nodes: tuple[str, ...]) -> None:
     """Exclude nodes with required node affinity. Selector terms are ORed, so every term must exclude every node."""
     annotations = pod["metadata"]["annotations"]
     if not nodes:
@@ -372,7 +379,7 @@ def _keep_off(pod: PodBody, nodes: tuple[str, ...]) -> None:
         fields += [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
 
 
-def _use_last(pod: PodBody, nodes: tuple[str, ...]) -> None:
+def _deprioritize_nodes(pod: PodBody, nodes: tuple[str, ...]) -> None:
     affinity = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {}) if nodes else {}
     for node in nodes:
         others = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}
@@ -381,7 +388,7 @@ def _use_last(pod: PodBody, nodes: tuple[str, ...]) -> None:
         )
 
 
-def _keep_apart(job: Job, pod: PodBody) -> None:
+def _add_spare_anti_affinity(job: Job, pod: PodBody) -> None:
     """Add pod anti-affinity to a spare, so that one node failure is unlikely to take both it and a rank pod."""
     affinity = pod["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", {})
     siblings = {
@@ -393,12 +400,12 @@ def _keep_apart(job: Job, pod: PodBody) -> None:
     )
 
 
-def _trainer(pod: PodBody) -> dict[str, Any]:
+def _get_trainer_container(pod: PodBody) -> dict[str, Any]:
     container: dict[str, Any] = next(c for c in pod["spec"]["containers"] if c["name"] == names.CONTAINER)
     return container
 
 
-def _agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig:
+def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig:
     spec, checkpoint = job.spec, job.spec.checkpoint
     return AgentConfig(
         namespace=job.namespace,
@@ -409,8 +416,8 @@ def _agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig
         nodes=spec.nodes,
         ranks_per_node=spec.ranks_per_node,
         accelerator=spec.serialized_accelerator,
-        server_url=platform.hub_url,
-        server_ca_pem=platform.hub_ca_pem,
+        server_url=platform.server_url,
+        server_ca_pem=platform.server_ca_pem,
         compatibility_key=build_compatibility_key(spec.training) if spec.training else "",
         command=tuple(spec.command or ()),
         training=spec.training.to_json() if spec.training else None,

@@ -12,41 +12,41 @@ LIST_KEYS = {
     "imagePullSecrets": "name",
 }
 """These pod lists are merged by the given key, as in a strategic merge patch. Other lists are replaced by default."""
-ADDED = ("add",)
+APPENDED_LISTS = ("add",)
 """Capabilities from the template are appended to those that the operator adds."""
 
 
-def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
+def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of `base` with overrides applied. Maps and keyed lists are merged, and other values are replaced."""
     result = copy.deepcopy(base)
-    for key, value in over.items():
+    for key, value in overrides.items():
         old = result.get(key)
         if isinstance(old, dict) and isinstance(value, dict):
-            result[key] = merged(old, value)
+            result[key] = merge_template(old, value)
         elif key in LIST_KEYS and isinstance(old, list) and isinstance(value, list):
-            result[key] = _merged_list(old, value, LIST_KEYS[key], whole=key == "volumes")
-        elif key in ADDED and isinstance(old, list) and isinstance(value, list):
+            result[key] = _merge_list(old, value, LIST_KEYS[key], exclusive=key == "volumes")
+        elif key in APPENDED_LISTS and isinstance(old, list) and isinstance(value, list):
             result[key] = [*old, *copy.deepcopy(value)]
         else:
             result[key] = copy.deepcopy(value)
     return result
 
 
-def _merged_list(
-    base: list[dict[str, Any]], over: list[dict[str, Any]], key: str, *, whole: bool
+def _merge_list(
+    base: list[dict[str, Any]], overrides: list[dict[str, Any]], key: str, *, exclusive: bool
 ) -> list[dict[str, Any]]:
     """Merge two lists by key. With `exclusive`, an item with new fields replaces the old one, as a volume has only one source."""
     result = {item[key]: item for item in base}
     unkeyed = []
-    for item in over:
+    for item in overrides:
         if not isinstance(item, dict) or key not in item:
             unkeyed.append(copy.deepcopy(item))  # The API server will reject it with a precise error.
             continue
-        known = result.get(item[key])
+        existing = result.get(item[key])
         # Replace env entries completely, because value and valueFrom are mutually exclusive.
         is_value = "value" in item or "valueFrom" in item
-        if known is not None and not is_value and (not whole or item.keys() <= known.keys()):
-            result[item[key]] = merged(known, item)
+        if existing is not None and not is_value and (not exclusive or item.keys() <= existing.keys()):
+            result[item[key]] = merge_template(existing, item)
         else:
             result[item[key]] = copy.deepcopy(item)
     return [*result.values(), *unkeyed]

@@ -14,14 +14,14 @@ from prometheus_client.registry import Collector
 from ciuic_api.conditions import WARNINGS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import TERMINAL, JobStatus, State
-from ciuic_operator.core.model import Job, reached
+from ciuic_operator.core.model import Job, get_current_step
 
 log = logging.getLogger(__name__)
 
 RECOVERY_BUCKETS_SECONDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600)
 ALL_STAGES = "all"
-JOB = ("namespace", "name")
-CLASSES = ("software", "hardware", "disruption")
+JOB_LABELS = ("namespace", "name")
+RESTART_CLASSES = ("software", "hardware", "disruption")
 """These restart classes match the field names in status.restarts."""
 
 
@@ -51,7 +51,11 @@ class _JobSeries(Collector):
             states.add_metric([state], tally[state])
         yield states
         values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
-            ("step", "Last completed training step. Decreases when an earlier checkpoint is restored.", reached),
+            (
+                "step",
+                "Last completed training step. Decreases when an earlier checkpoint is restored.",
+                get_current_step,
+            ),
             (
                 "attempt",
                 "Current attempt number. Increases each time all ranks restart.",
@@ -81,8 +85,8 @@ class _JobSeries(Collector):
                 ),
             ),
         )
-        for name, meaning, value in values:
-            family = GaugeMetricFamily(f"deepseekjob_job_{name}", meaning, labels=JOB)
+        for name, help_text, value in values:
+            family = GaugeMetricFamily(f"deepseekjob_job_{name}", help_text, labels=JOB_LABELS)
             for job in jobs:
                 number = value(job.status)
                 if number is not None:
@@ -91,9 +95,9 @@ class _JobSeries(Collector):
         warnings = GaugeMetricFamily(
             "deepseekjob_job_warning",
             "Set to 1 for each active warning condition of a job.",
-            labels=(*JOB, "condition"),
+            labels=(*JOB_LABELS, "condition"),
         )
-        for job in (one for one in jobs if one.status.state not in (*TERMINAL, State.SUSPENDED)):
+        for job in (candidate for candidate in jobs if candidate.status.state not in (*TERMINAL, State.SUSPENDED)):
             for condition in job.status.conditions:
                 if condition.type in WARNINGS and condition.status == "True":
                     warnings.add_metric([job.namespace, job.name, condition.type], 1)
@@ -101,7 +105,7 @@ class _JobSeries(Collector):
         recovery = GaugeMetricFamily(
             "deepseekjob_job_recovery_seconds",
             "Duration in seconds of each completed stage of the job's latest recovery.",
-            labels=(*JOB, "stage"),
+            labels=(*JOB_LABELS, "stage"),
         )
         for job in jobs:
             stages = job.status.failure_history[-1].stages if job.status.failure_history else None
@@ -112,27 +116,31 @@ class _JobSeries(Collector):
         lost = CounterMetricFamily(
             "deepseekjob_job_lost_steps",
             "Number of completed steps that had to be repeated after a restart.",
-            labels=JOB,
+            labels=JOB_LABELS,
         )
         restarts = CounterMetricFamily(
-            "deepseekjob_job_restarts", "Number of restarts of the job, by failure class.", labels=(*JOB, "class")
+            "deepseekjob_job_restarts",
+            "Number of restarts of the job, by failure class.",
+            labels=(*JOB_LABELS, "class"),
         )
         rollbacks = CounterMetricFamily(
-            "deepseekjob_job_rollbacks", "Number of rollbacks to a checkpoint because training diverged.", labels=JOB
+            "deepseekjob_job_rollbacks",
+            "Number of rollbacks to a checkpoint because training diverged.",
+            labels=JOB_LABELS,
         )
-        mistaken = CounterMetricFamily(
+        false_positives = CounterMetricFamily(
             "deepseekjob_job_false_positive_restarts",
             "Number of restarts of ranks that appeared stalled but were still making progress.",
-            labels=JOB,
+            labels=JOB_LABELS,
         )
         for job in jobs:
             rollbacks.add_metric([job.namespace, job.name], job.status.rollbacks)
             lost.add_metric([job.namespace, job.name], job.status.lost_steps)
             counts = job.status.restarts
-            mistaken.add_metric([job.namespace, job.name], counts.false_positive)
-            for kind in CLASSES:
+            false_positives.add_metric([job.namespace, job.name], counts.false_positive)
+            for kind in RESTART_CLASSES:
                 restarts.add_metric([job.namespace, job.name, kind], getattr(counts, kind))
-        yield from (lost, restarts, rollbacks, mistaken)
+        yield from (lost, restarts, rollbacks, false_positives)
 
     def describe(self) -> Iterable[Metric]:
         return []
@@ -145,62 +153,66 @@ def _ratio(text: str | None) -> float | None:
 class Metrics:
     def __init__(self) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        into = self.registry = CollectorRegistry()
+        registry = self.registry = CollectorRegistry()
         self._reconciles = Counter(
-            "deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"], registry=into
+            "deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"], registry=registry
         )
         self._errors = Counter(
-            "deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"], registry=into
+            "deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"], registry=registry
         )
-        self._attempts = Counter("deepseekjob_attempts_started", "Number of training attempts started.", registry=into)
+        self._attempts = Counter(
+            "deepseekjob_attempts_started", "Number of training attempts started.", registry=registry
+        )
         self._restarts = Counter(
-            "deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"], registry=into
+            "deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"], registry=registry
         )
-        self._writes = Counter("deepseekjob_status_writes", "Number of successful job status writes.", registry=into)
+        self._writes = Counter(
+            "deepseekjob_status_writes", "Number of successful job status writes.", registry=registry
+        )
         self._conflicts = Counter(
             "deepseekjob_status_conflicts",
             "Number of reconciles retried because the job changed concurrently.",
-            registry=into,
+            registry=registry,
         )
-        self._refusals = Counter(
+        self._rejections = Counter(
             "deepseekjob_agent_rejections",
             "Number of rejected agent connections and reports, by reason.",
             ["reason"],
-            registry=into,
+            registry=registry,
         )
         self._agents = Gauge(
-            "deepseekjob_agents_connected", "Number of agents connected to the operator.", registry=into
+            "deepseekjob_agents_connected", "Number of agents connected to the operator.", registry=registry
         )
         self._ages = Gauge(
             "deepseekjob_watch_age_seconds",
             "Seconds since a Kubernetes watch was last known to be up to date.",
             ["watch"],
-            registry=into,
+            registry=registry,
         )
         self.loop_lag = Gauge(
             "deepseekjob_event_loop_lag_seconds",
             "Latest scheduling delay of the operator's event loop in seconds.",
-            registry=into,
+            registry=registry,
         )
         self._alerts = Counter(
             "deepseekjob_alerts",
             "Number of alerts by receiver and outcome: sent, dropped, or failed (counted once per delivery attempt).",
             ["receiver", "outcome"],
-            registry=into,
+            registry=registry,
         )
         self._recoveries = Histogram(
             "deepseekjob_recovery_seconds",
             "Duration in seconds of completed recoveries, by stage. The stage 'all' is the total.",
             ["stage"],
             buckets=RECOVERY_BUCKETS_SECONDS,
-            registry=into,
+            registry=registry,
         )
-        for kind in CLASSES:
+        for kind in RESTART_CLASSES:
             self._restarts.labels(kind)
         for stage in (*STAGES, ALL_STAGES):
             self._recoveries.labels(stage)
 
-    def read_from(
+    def register_sources(
         self, *, jobs: Callable[[], Iterable[Job]], agents: Callable[[], int], ages: Mapping[str, Callable[[], float]]
     ) -> None:
         """Register the callbacks that supply jobs, agent counts and watch ages at scrape time."""
@@ -209,17 +221,17 @@ class Metrics:
         for name, age in ages.items():
             self._ages.labels(name).set_function(age)
 
-    def decided(self, reason: str) -> None:
+    def record_reconcile(self, reason: str) -> None:
         self._reconciles.labels(reason).inc()
 
-    def failed(self, error: Exception) -> None:
+    def record_error(self, error: Exception) -> None:
         self._errors.labels(type(error).__name__).inc()
 
-    def conflict(self) -> None:
+    def record_conflict(self) -> None:
         self._conflicts.inc()
 
-    def refused(self, code: str) -> None:
-        self._refusals.labels(code).inc()
+    def record_rejection(self, code: str) -> None:
+        self._rejections.labels(code).inc()
 
     def receiver(self, name: str) -> None:
         """Initialize a receiver's alert counters to 0, so that Prometheus detects their first increase."""
@@ -235,18 +247,18 @@ class Metrics:
     def alert_failed(self, receiver: str) -> None:
         self._alerts.labels(receiver, "failed").inc()
 
-    def status_written(self, before: JobStatus, after: JobStatus) -> None:
+    def record_status_write(self, before: JobStatus, after: JobStatus) -> None:
         self._writes.inc()
         self._attempts.inc(max(0, after.attempt - before.attempt) if before.attempt else int(after.attempt > 0))
-        for kind in CLASSES:
+        for kind in RESTART_CLASSES:
             self._restarts.labels(kind).inc(max(0, getattr(after.restarts, kind) - getattr(before.restarts, kind)))
-        self._recovery(before, after)
+        self._record_recovery(before, after)
 
-    def _recovery(self, before: JobStatus, after: JobStatus) -> None:
+    def _record_recovery(self, before: JobStatus, after: JobStatus) -> None:
         newest = after.failure_history[-1] if after.failure_history else None
         if newest is None or newest.stages is None or not newest.recovered:
             return
-        if any(known.attempt == newest.attempt and known.recovered for known in before.failure_history):
+        if any(entry.attempt == newest.attempt and entry.recovered for entry in before.failure_history):
             return
         seconds = {name: (getattr(newest.stages, name) or 0) / 1000 for name in STAGES}
         for stage, time in {**seconds, ALL_STAGES: sum(seconds.values())}.items():

@@ -12,7 +12,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from .metrics import Metrics
 
-SILENT_SECONDS = 300.0
+STALL_TIMEOUT_SECONDS = 300.0
 """The liveness probe fails if a watch or a reconcile pass makes no progress for this many seconds."""
 LAG_SECONDS = 1.0
 
@@ -23,15 +23,15 @@ Check = Callable[[], str]
 class Probes:
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
-        self._alive: dict[str, Check] = {}
+        self._liveness_checks: dict[str, Check] = {}
         self._ready = False
         self._runner: web.AppRunner | None = None
 
-    def watch_over(self, checks: Mapping[str, Check]) -> None:
+    def set_liveness_checks(self, checks: Mapping[str, Check]) -> None:
         """Set the liveness checks. Until then, such as while waiting for leadership, the liveness probe always succeeds."""
-        self._alive = dict(checks)
+        self._liveness_checks = dict(checks)
 
-    def ready(self, ready: bool) -> None:
+    def set_ready(self, ready: bool) -> None:
         """Set the result of the readiness probe, which controls whether agents are routed to this process."""
         self._ready = ready
 
@@ -43,8 +43,8 @@ class Probes:
         self._runner = web.AppRunner(app, handle_signals=False, access_log=None, shutdown_timeout=1.0)
         await self._runner.setup()
         await web.TCPSite(self._runner, host, port).start()
-        chosen: int = self._runner.addresses[0][1]
-        return chosen
+        bound_port: int = self._runner.addresses[0][1]
+        return bound_port
 
     async def stop(self) -> None:
         if self._runner is not None:
@@ -62,14 +62,14 @@ class Probes:
         return web.Response(body=self._metrics.text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_health(self, _: web.Request) -> web.Response:
-        wrong = {name: sentence for name, check in self._alive.items() if (sentence := check())}
-        text = "\n".join(f"{name}: {sentence}" for name, sentence in wrong.items()) or "ok"
-        return web.Response(status=503 if wrong else 200, text=text)
+        failures = {name: message for name, check in self._liveness_checks.items() if (message := check())}
+        text = "\n".join(f"{name}: {message}" for name, message in failures.items()) or "ok"
+        return web.Response(status=503 if failures else 200, text=text)
 
     async def _serve_readiness(self, _: web.Request) -> web.Response:
         return web.Response(status=200, text="ok") if self._ready else web.Response(status=503, text="not ready yet")
 
 
-def progress(age: Callable[[], float]) -> Check:
+def make_progress_check(age: Callable[[], float]) -> Check:
     """Build a liveness check that fails if a watch has made no progress for too long."""
-    return lambda: f"no progress for {age():.0f} s" if age() > SILENT_SECONDS else ""
+    return lambda: f"no progress for {age():.0f} s" if age() > STALL_TIMEOUT_SECONDS else ""

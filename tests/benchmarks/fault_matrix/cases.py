@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from ciuic_api.chaos import Chaos
 from ciuic_api.conditions import ConditionKind
-from ciuic_operator.core.phase_timeouts import LEAST_SECONDS
+from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.planner.recovery.hang import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.benchmarks.bench import KILL, WIPE, kubectl
 from tests.benchmarks.fault_matrix.environments import (
@@ -266,7 +266,7 @@ CASES = (
     Case("disk", "/dev/shm of a pod is full", by_chaos(Chaos.DISK), two_ranks, told=ConditionKind.RESOURCE_PRESSURE),
     Case("spare", "a pod is deleted beside a spare", pod_deleted_beside_a_spare, two_ranks_and_a_spare, replaces=True),
     *(
-        Case(what.value, f"a rank: {words}", by_chaos(what), three_ranks, seen_within_seconds=LEAST_SECONDS + 5)
+        Case(what.value, f"a rank: {words}", by_chaos(what), three_ranks, seen_within_seconds=MIN_TIMEOUT_SECONDS + 5)
         for what, words in HANGS.items()
     ),
     Case(
@@ -274,21 +274,21 @@ CASES = (
         "a rank: waits for samples that never come, where `watchdog.timeouts.dataSeconds` is 30 s",
         starved,
         three_ranks_that_read,
-        seen_within_seconds=LEAST_SECONDS + 5,
+        seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "pods-apart",
         "two pods do not reach each other",
         pods_apart,
         two_ranks_apart,
-        seen_within_seconds=LEAST_SECONDS + 5,
+        seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "ranks-apart",
         "what ranks send each other does not arrive, and their pods reach each other",
         only_ranks_apart,
         two_ranks_apart,
-        seen_within_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * LEAST_SECONDS + 5,
+        seen_within_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "image-gone",

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from ciuic_operator.core.phase_timeouts import LEAST_SECONDS
+from ciuic_operator.core.phase_timeouts import MIN_TIMEOUT_SECONDS
 from ciuic_operator.core.settings import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_trainer.ipc.rank_env import ACCELERATOR
 from tests.benchmarks.bench import kubectl
@@ -56,7 +56,7 @@ def three_ranks() -> Iterator[Site]:
 @contextmanager
 def three_ranks_that_read() -> Iterator[Site]:
     """Without a limit that is given, storage has ten minutes to come back."""
-    yield {"nodes": 3, "watchdog": {"timeouts": {"dataSeconds": int(LEAST_SECONDS)}}}
+    yield {"nodes": 3, "watchdog": {"timeouts": {"dataSeconds": int(MIN_TIMEOUT_SECONDS)}}}
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ciuic_api.conditions import ConditionKind
-from ciuic_operator.kube.informer import SILENCE_SECONDS
+from ciuic_operator.kube.informer import IDLE_TIMEOUT_SECONDS
 from localcluster.layout import BRIDGE_IP, S3_PORT
 from tests.benchmarks.fault_matrix.cases import RANK
 from tests.benchmarks.fault_matrix.environments import (
@@ -22,7 +22,7 @@ from tests.support.cluster.faults import cut_off, frozen, silent_watches, slow
 from tests.support.fakes.overloaded_s3 import overloaded
 
 HOUR_SECONDS = 3600
-SILENT_WATCH_SECONDS = SILENCE_SECONDS + 20.0
+SILENT_WATCH_SECONDS = IDLE_TIMEOUT_SECONDS + 20.0
 """Longer than the operator listens to a watch that says nothing."""
 
 

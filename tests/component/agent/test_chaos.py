@@ -90,10 +90,10 @@ async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent
 
     running = await hub.told(0, "none moves", stand_still)
     found = await evidence(hub, running)
-    verdict = hang_attribution.named(
+    verdict = hang_attribution.find_suspect(
         found.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
-    assert verdict is not None and (verdict.rank, verdict.place.rpartition(" ")[2]) == (1, "barrier")
+    assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
 
 
 async def test_nothing_is_hurt_that_has_not_been_allowed_or_is_not_there(hub: Hub, new_agent: NewAgent) -> None:

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from ciuic_api.wire.messages import Report
-from ciuic_operator.core.phase_timeouts import learned
+from ciuic_operator.core.phase_timeouts import update_phase_durations
 from ciuic_operator.diagnosis import hang_attribution
 from ciuic_trainer.ipc.progress import Phase
 from tests.component.agent.conftest import NewAgent
@@ -90,11 +90,11 @@ async def test_the_culprit(
     running = await hub.told(0, "they stand still", stand_still)
     assert {state.no_output_seconds for state in running.ranks} == {0.0}, "who tells where it is may be silent"
     found = await evidence(hub, running)
-    assert {pace.phase for pace in learned((), [running])} >= {*phases.values()}
+    assert {pace.phase for pace in update_phase_durations((), [running])} >= {*phases.values()}
     hang = Hang(stacks=found.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks})
     if os.environ.get("GOLDEN") == "write":
         (FOLDER / f"{backend}-{how}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
-    verdict = hang_attribution.named(hang.stacks, hang.places)
+    verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
     assert verdict is not None, found
-    assert verdict.rank == CULPRIT and verdict.place.endswith(place)
+    assert verdict.rank == CULPRIT and verdict.location.endswith(place)
     assert any(stack.collectives for stack in found.stacks), "they have told what they called"

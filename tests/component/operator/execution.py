@@ -11,14 +11,14 @@ import msgspec
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Directive
-from ciuic_operator.controller.creation_errors import Obstacles
-from ciuic_operator.controller.execute import Execute
-from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.controller.creation_errors import CreationErrors
+from ciuic_operator.controller.execute import Executor
+from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.core.errors import AlreadyExists, Conflict, NotFound
 from ciuic_operator.core.model import Action, Job, Plan, World
-from ciuic_operator.kube.events import Events
+from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import PodRecord, pod_record
+from ciuic_operator.kube.objects import PodRecord, parse_pod
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support.kube_objects import job_body, pod_body
 
@@ -40,26 +40,26 @@ class Cluster:
     busiest: int = 0
     events: list[dict[str, Any]] = field(default_factory=list)
     published: dict[str, Mapping[str, Directive]] = field(default_factory=dict)
-    jobs: Jobs = field(default_factory=Jobs)
-    obstacles: Obstacles = field(default_factory=lambda: Obstacles(lambda: 0.0))
+    jobs: JobCache = field(default_factory=JobCache)
+    obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
     shown: list[Job] = field(default_factory=list)
     """What the alerts were told of."""
     metrics: Metrics = field(default_factory=Metrics)
 
     def __post_init__(self) -> None:
-        self.jobs.accept(self.body)
+        self.jobs.update(self.body)
         self.pods: Store[PodRecord] = Store({"owner": lambda record: record.owner}, lambda before, after: None)
 
-        self.sender = Events(self.create_event, lambda: NOW, lambda: self.now)
+        self.sender = EventRecorder(self.create_event, lambda: NOW, lambda: self.now)
 
-    def execute(self) -> Execute:
-        made = Execute(
+    def execute(self) -> Executor:
+        made = Executor(
             kube=self,
             jobs=self.jobs,
             pods=self.pods,
             render=self.render,
             publish=self.publish,
-            obstacles=self.obstacles,
+            creation_errors=self.obstacles,
             events=self.sender,
             metrics=self.metrics,
             persisted=self.shown.append,
@@ -108,12 +108,12 @@ class Cluster:
         if name in self.existing:
             raise AlreadyExists(f'pods "{name}" already exists')
         self._do(f"create {name}", f"create {name}" if f"create {name}" in self.failing else "create_pod")
-        return pod_record(msgspec.json.encode(body))
+        return parse_pod(msgspec.json.encode(body))
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
         self._do(f"label {name} {uid} {sorted(labels.items())}", "label_pod")
         slot, incarnation = int(labels["ciuic.io/slot"]), int(labels["ciuic.io/incarnation"])
-        return pod_record(msgspec.json.encode(pod_body(name, 99, "u", slot=slot, incarnation=incarnation)))
+        return parse_pod(msgspec.json.encode(pod_body(name, 99, "u", slot=slot, incarnation=incarnation)))
 
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
         self._do(f"delete {name} {uid} {grace_seconds}", "delete_pod")
@@ -138,12 +138,12 @@ class Cluster:
         assert parsed is not None
         return parsed.version
 
-    async def carry_out(self, plan: Plan, execute: Execute | None = None, world: World | None = None) -> float:
+    async def carry_out(self, plan: Plan, execute: Executor | None = None, world: World | None = None) -> float:
         sending = asyncio.create_task(self.sender.run())
         try:
             return await (execute or self.execute())(world or self.world, self.version, plan)
         finally:
-            await self.sender.written()
+            await self.sender.flush()
             sending.cancel()
 
 

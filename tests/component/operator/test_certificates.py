@@ -11,7 +11,13 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from ciuic_operator.agent_server.certificates import Pair, make_authority, make_server, obtain_authority, server_context
+from ciuic_operator.agent_server.certificates import (
+    KeyPair,
+    issue_server_certificate,
+    make_authority,
+    obtain_authority,
+    server_context,
+)
 from ciuic_operator.core.errors import AlreadyExists, OperatorError
 from ciuic_operator.kube.client import Kube
 
@@ -69,7 +75,7 @@ async def test_a_secret_without_the_keys_is_said(data: dict[str, str] | None) ->
 @pytest.mark.parametrize("host", ["deepseekjob-hub.ml.svc", "10.88.0.1", "fd00::1"])
 def test_the_server_certificate_is_for_the_host(host: str) -> None:
     authority = make_authority(NOW)
-    pair = make_server(authority, host, NOW)
+    pair = issue_server_certificate(authority, host, NOW)
     certificate = x509.load_pem_x509_certificate(pair.certificate_pem)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     found = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
@@ -85,7 +91,7 @@ def encode_key(key: rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-async def load(pair: Pair) -> Pair:
+async def load(pair: KeyPair) -> KeyPair:
     data = {"tls.crt": encoded(pair.certificate_pem), "tls.key": encoded(pair.key_pem)}
     return await obtain_authority(cast(Kube, Secrets({"data": data})), "ns", "ca", NOW)
 
@@ -98,8 +104,8 @@ async def test_rsa_authority_signs_the_server_certificate() -> None:
         .add_extension(x509.SubjectKeyIdentifier(b"custom"), critical=False)
         .sign(key, hashes.SHA256())
     )
-    authority = await load(Pair(issuer.public_bytes(Encoding.PEM), encode_key(key)))
-    server = x509.load_pem_x509_certificate(make_server(authority, "10.0.0.1", NOW).certificate_pem)
+    authority = await load(KeyPair(issuer.public_bytes(Encoding.PEM), encode_key(key)))
+    server = x509.load_pem_x509_certificate(issue_server_certificate(authority, "10.0.0.1", NOW).certificate_pem)
     server.verify_directly_issued_by(issuer)
     assert server.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier == b"custom"
 
@@ -107,10 +113,10 @@ async def test_rsa_authority_signs_the_server_certificate() -> None:
 async def test_unusable_authority_is_rejected_with_cause_and_remedy() -> None:
     valid = make_authority(NOW)
     cases = {
-        "PEM format": Pair(b"text", valid.key_pem),
-        "only ECDSA and RSA": Pair(valid.certificate_pem, encode_key(ed25519.Ed25519PrivateKey.generate())),
-        "does not match": Pair(valid.certificate_pem, make_authority(NOW).key_pem),
-        "not a CA certificate": make_server(valid, "10.0.0.1", NOW),
+        "PEM format": KeyPair(b"text", valid.key_pem),
+        "only ECDSA and RSA": KeyPair(valid.certificate_pem, encode_key(ed25519.Ed25519PrivateKey.generate())),
+        "does not match": KeyPair(valid.certificate_pem, make_authority(NOW).key_pem),
+        "not a CA certificate": issue_server_certificate(valid, "10.0.0.1", NOW),
         "expired on": make_authority(NOW - timedelta(days=4000)),
     }
     for cause, pair in cases.items():

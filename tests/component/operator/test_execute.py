@@ -12,20 +12,25 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator import planner
-from ciuic_operator.controller.execute import CREATED_AT_ONCE, CREATING_SECONDS, PROGRESS_SECONDS, TRANSITION_SECONDS
+from ciuic_operator.controller.execute import (
+    CREATION_BUDGET_SECONDS,
+    MAX_CONCURRENT_CREATIONS,
+    PROGRESS_SECONDS,
+    TRANSITION_SECONDS,
+)
 from ciuic_operator.core.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,
     Invalid,
     KubeError,
-    Late,
     NotFound,
+    RequestTimeout,
     Unavailable,
 )
-from ciuic_operator.core.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, GiveSlot, Plan
+from ciuic_operator.core.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.kube import events
-from ciuic_operator.kube.objects import PodRecord, pod_record
+from ciuic_operator.kube.objects import PodRecord, parse_pod
 from tests.component.operator.execution import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
 
@@ -105,18 +110,18 @@ async def test_no_pod_for_a_job_that_was_deleted_or_replaced(change: dict[str, s
 async def test_a_created_pod_is_known_to_the_next_decision() -> None:
     cluster = Cluster()
     await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
-    assert [record.pod.name for record in cluster.pods.by("owner", "u")] == ["tiny-0-0"]
+    assert [record.pod.name for record in cluster.pods.by_index("owner", "u")] == ["tiny-0-0"]
 
 
 async def test_a_pod_that_exists_already() -> None:
     """Under our own UID it is ours: the answer to its creation was lost. Under another it is not, whatever its name."""
     cluster = Cluster()
     for name, owner in (("tiny-0-0", "u"), ("tiny-1-1", "old")):
-        cluster.existing[name] = pod_record(msgspec.json.encode(pod_body(name, 60, owner)))
+        cluster.existing[name] = parse_pod(msgspec.json.encode(pod_body(name, 60, owner)))
     both = (CreatePod(slot=0, incarnation=0), CreatePod(slot=1, incarnation=1))
     await cluster.carry_out(plan(*both, urgent=True, next_incarnation=2))
-    assert [record.pod.name for record in cluster.pods.by("owner", "u")] == ["tiny-0-0"]
-    assert cluster.obstacles.taken("u") == {"tiny-1-1"}
+    assert [record.pod.name for record in cluster.pods.by_index("owner", "u")] == ["tiny-0-0"]
+    assert cluster.obstacles.get_name_conflicts("u") == {"tiny-1-1"}
 
 
 async def test_a_refused_pod_is_told_in_words_that_stay_the_same() -> None:
@@ -129,32 +134,32 @@ async def test_a_refused_pod_is_told_in_words_that_stay_the_same() -> None:
                 plan(CreatePod(slot=0, incarnation=number), urgent=True, next_incarnation=number + 1)
             )
         assert str(refused.value) == "pods are refused: pods is forbidden: exceeded quota: pods"
-        assert cluster.obstacles.refused("u") == "pods is forbidden: exceeded quota: pods"
+        assert cluster.obstacles.get_rejection("u") == "pods is forbidden: exceeded quota: pods"
     del cluster.failing["create_pod"]
     await cluster.carry_out(plan(CreatePod(slot=0, incarnation=2), urgent=True, next_incarnation=3))
-    assert cluster.obstacles.refused("u") == ""
+    assert cluster.obstacles.get_rejection("u") == ""
 
 
 async def test_a_pod_that_can_not_be_rendered_is_told_too() -> None:
     cluster = Cluster(failing={"render": ValueError("'much' is not a quantity")})
     with pytest.raises(Invalid):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
-    assert "spec.podTemplate can not be used ('much' is not a quantity)" in cluster.obstacles.refused("u")
+    assert "spec.podTemplate can not be used ('much' is not a quantity)" in cluster.obstacles.get_rejection("u")
 
 
 async def test_an_answer_that_never_came_is_no_refusal() -> None:
     cluster = Cluster(failing={"create_pod": Unavailable("POST /x: TimeoutError")})
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
-    assert cluster.obstacles.refused("u") == ""
+    assert cluster.obstacles.get_rejection("u") == ""
     cluster.failing["create_pod"] = Unavailable("POST /x: 500 ...", 'failed calling webhook "policy.example"')
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=1), urgent=True, next_incarnation=2))
-    assert cluster.obstacles.refused("u") == 'failed calling webhook "policy.example"'
-    cluster.failing["create_pod"] = Late("POST /x: no answer within 35 s")
+    assert cluster.obstacles.get_rejection("u") == 'failed calling webhook "policy.example"'
+    cluster.failing["create_pod"] = RequestTimeout("POST /x: no answer within 35 s")
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=2), urgent=True, next_incarnation=3))
-    assert "look for a slow admission webhook" in cluster.obstacles.refused("u")
+    assert "look for a slow admission webhook" in cluster.obstacles.get_rejection("u")
 
 
 async def test_one_failed_action_does_not_hold_up_the_others() -> None:
@@ -168,16 +173,16 @@ async def test_one_failed_action_does_not_hold_up_the_others() -> None:
 @pytest.mark.parametrize("error", [NotFound("gone"), Conflict("another UID")])
 async def test_a_pod_that_is_gone_already_is_deleted(error: Exception) -> None:
     cluster = Cluster(failing={"delete_pod": error})
-    cluster.pods.seen(pod_record(msgspec.json.encode(pod_body("tiny-0-0", 9))))
+    cluster.pods.update_from_watch(parse_pod(msgspec.json.encode(pod_body("tiny-0-0", 9))))
     await cluster.carry_out(plan(DeletePod(name="tiny-0-0", uid="uid-tiny-0-0"), urgent=True))
-    assert not cluster.pods.by("owner", "u")
+    assert not cluster.pods.by_index("owner", "u")
 
 
 async def test_pods_are_made_side_by_side_and_leave_turns_for_others() -> None:
     cluster = Cluster()
     many = tuple(CreatePod(slot=slot, incarnation=slot) for slot in range(300))
     await cluster.carry_out(plan(*many, urgent=True, next_incarnation=300))
-    assert (len(cluster.pods), cluster.busiest) == (300, CREATED_AT_ONCE)
+    assert (len(cluster.pods), cluster.busiest) == (300, MAX_CONCURRENT_CREATIONS)
 
 
 async def test_a_pass_ends_however_slowly_pods_are_admitted() -> None:
@@ -191,7 +196,7 @@ async def test_a_pass_ends_however_slowly_pods_are_admitted() -> None:
     cluster = Slow()
     many = tuple(CreatePod(slot=slot, incarnation=slot) for slot in range(300))
     await cluster.carry_out(plan(*many, urgent=True, next_incarnation=300))
-    assert len(cluster.pods) == CREATING_SECONDS
+    assert len(cluster.pods) == CREATION_BUDGET_SECONDS
 
 
 async def test_an_event_is_not_repeated_for_ten_minutes() -> None:
@@ -216,7 +221,7 @@ async def test_an_event_is_not_repeated_for_ten_minutes() -> None:
 
 async def test_nobody_waits_for_an_event(monkeypatch: pytest.MonkeyPatch) -> None:
     """Large clusters keep them in a store of their own. What could not be written is written later."""
-    monkeypatch.setattr(events, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(events, "RETRY_SECONDS", 0.0)
     cluster = Cluster(failing={"create_event": Unavailable("no answer")})
     sending = asyncio.create_task(cluster.sender.run())
     seconds = await cluster.execute()(
@@ -224,7 +229,7 @@ async def test_nobody_waits_for_an_event(monkeypatch: pytest.MonkeyPatch) -> Non
     )
     assert seconds == 7.0 and cluster.events == []
     del cluster.failing["create_event"]
-    await cluster.sender.written()
+    await cluster.sender.flush()
     sending.cancel()
     assert [event["reason"] for event in cluster.events] == ["Training"]
 
@@ -326,7 +331,7 @@ class TestCoalescing:
     async def test_a_job_that_moves_is_looked_at_for_its_progress(self) -> None:
         cluster = Cluster()
         report = Report(boot="b", sequence=1, incarnation=0, attempt=1, state=AgentState.RUNNING)
-        agent = Agent(pod_uid="p", report=report, connected=True, heard_seconds_ago=0.1)
+        agent = Agent(pod_uid="p", report=report, connected=True, heartbeat_age_seconds=0.1)
         world = replace(cluster.world, agents={"p": agent})
         same = replace(plan(), status=world.job.status)
         assert await cluster.carry_out(same, world=world) == PROGRESS_SECONDS
@@ -347,7 +352,7 @@ async def test_alerts_are_shown_what_is_persisted_and_nothing_else() -> None:
     assert cluster.shown[-1].status.attempt == 1
     # It had been written all the same: the stream says so, and the next pass shows it.
     del cluster.failing["write_job_status"]
-    cluster.jobs.accept(job_body("u", 99, status={"state": "Pending", "attempt": 2}))
+    cluster.jobs.update(job_body("u", 99, status={"state": "Pending", "attempt": 2}))
     cluster.body["metadata"]["resourceVersion"] = "99"
     await cluster.carry_out(replace(plan(), status=cluster.world.job.status), execute)
     assert cluster.shown[-1].status.attempt == 2
@@ -367,15 +372,15 @@ async def test_metrics_count_attempts_and_restarts() -> None:
 
 async def test_a_spare_that_gets_a_slot_is_the_slots_pod_in_the_next_look() -> None:
     cluster = Cluster()
-    given = GiveSlot(name="tiny-spare-3", uid="uid-tiny-spare-3", slot=1, incarnation=6)
+    given = PromoteSpare(name="tiny-spare-3", uid="uid-tiny-spare-3", slot=1, incarnation=6)
     await cluster.carry_out(plan(given, urgent=True, next_incarnation=7))
     labels = [("ciuic.io/incarnation", "6"), ("ciuic.io/slot", "1")]
     assert cluster.done == ["write status", "publish", f"label tiny-spare-3 uid-tiny-spare-3 {labels}"]
-    (known,) = cluster.pods.by("owner", "u")
+    (known,) = cluster.pods.by_index("owner", "u")
     assert (known.pod.slot, known.pod.incarnation) == (1, 6)
     cluster.failing["label_pod"] = NotFound("tiny-spare-3")
     await cluster.carry_out(plan(given, urgent=True, next_incarnation=8))
-    assert not cluster.pods.by("owner", "u"), "it went in between: the next look gives the slot to another"
+    assert not cluster.pods.by_index("owner", "u"), "it went in between: the next look gives the slot to another"
 
 
 @pytest.mark.parametrize("error", [Forbidden("POST /x: 403", "exceeded quota"), Unavailable("exceeded quota")])
@@ -383,7 +388,7 @@ async def test_a_spare_that_is_refused_holds_nothing_up(error: KubeError) -> Non
     """After an error the job would not be looked at for a while, and it trains."""
     cluster = Cluster(failing={"create_pod": error})
     await cluster.carry_out(plan(CreatePod(slot=SPARE, incarnation=3), next_incarnation=4))
-    assert cluster.obstacles.refused("u") == "exceeded quota"
+    assert cluster.obstacles.get_rejection("u") == "exceeded quota"
 
 
 def creation_plan(count: int, first: int = 0) -> Plan:
@@ -394,12 +399,12 @@ async def test_creation_stops_at_the_first_refusal() -> None:
     cluster = Cluster(failing={"create tiny-0-0": Forbidden("POST /x: 403", "exceeded quota")})
     with pytest.raises(Forbidden):
         await cluster.carry_out(creation_plan(4096))
-    assert len(cluster.pods) == CREATED_AT_ONCE - 1, "only the requests in flight complete"
-    assert cluster.obstacles.refused("u") == "exceeded quota"
+    assert len(cluster.pods) == MAX_CONCURRENT_CREATIONS - 1, "only the requests in flight complete"
+    assert cluster.obstacles.get_rejection("u") == "exceeded quota"
 
 
 def test_only_one_pod_is_tried_after_a_refusal() -> None:
-    world = replace(Cluster(body=job_body(nodes=4096)).world, refused="exceeded quota")
+    world = replace(Cluster(body=job_body(nodes=4096)).world, pod_rejection="exceeded quota")
     decided = planner.plan(world)
     assert [one for one in decided.actions if isinstance(one, CreatePod)] == [CreatePod(slot=0, incarnation=0)]
     assert decided.status.next_incarnation == 1
@@ -415,7 +420,7 @@ async def test_small_job_does_not_wait_for_large_jobs(namespace: str, large_jobs
         execute(world, cluster.version, creation_plan(1)),
     )
     created = [call for call in cluster.done if call.startswith("create")]
-    assert created.index("create tiny-0-0") <= 2 * CREATED_AT_ONCE
+    assert created.index("create tiny-0-0") <= 2 * MAX_CONCURRENT_CREATIONS
 
 
 async def test_one_namespace_cannot_fill_the_event_queue(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,14 +13,14 @@ from ciuic_operator.agent_server.auth import (
     JOB_SYNC_SECONDS,
     MAX_CONCURRENT_REVIEWS,
     REVIEW_SECONDS,
+    Authenticator,
     Claim,
-    Gate,
     Refused,
 )
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.core.errors import Unavailable
 from ciuic_operator.core.model import Job
-from ciuic_operator.kube.objects import PodRecord, pod_record
+from ciuic_operator.kube.objects import PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body, pod_token
 
 CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token=pod_token("uid-tiny-0-0"), remote="10.0.0.1")
@@ -30,7 +30,7 @@ AUDIENCE = token_audience("team", "tiny", "u")
 
 
 def record(name: str, slot: int = 0, incarnation: int = 0, owner: str = "u", job: str = "tiny") -> PodRecord:
-    return pod_record(msgspec.json.encode(pod_body(name, owner=owner, job=job, slot=slot, incarnation=incarnation)))
+    return parse_pod(msgspec.json.encode(pod_body(name, owner=owner, job=job, slot=slot, incarnation=incarnation)))
 
 
 @dataclass
@@ -70,8 +70,8 @@ def cluster() -> Cluster:
     return Cluster(tokens={(CLAIM.token, AUDIENCE): "tiny-0-0"}, watched=[record("tiny-0-0")])
 
 
-def gate(cluster: Cluster) -> Gate:
-    return Gate(
+def gate(cluster: Cluster) -> Authenticator:
+    return Authenticator(
         review=cluster.review,
         find_pod=cluster.find,
         find_job=cluster.jobs.get,

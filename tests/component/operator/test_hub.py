@@ -16,7 +16,7 @@ from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metri
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.agent_server import certificates, server
 from ciuic_operator.agent_server.auth import Claim, Peer, Refused
-from ciuic_operator.agent_server.server import CLOSE_GARBAGE, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, Hub
+from ciuic_operator.agent_server.server import CLOSE_MALFORMED, CLOSE_REFUSED, CLOSE_REPLACED_CONNECTION, AgentServer
 from tests.support.waiting import eventually
 
 JOB = "job-uid"
@@ -37,9 +37,9 @@ class Harness:
     changes: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     port: int = 0
-    authority: certificates.Pair = field(default_factory=lambda: certificates.make_authority(datetime.now(UTC)))
+    authority: certificates.KeyPair = field(default_factory=lambda: certificates.make_authority(datetime.now(UTC)))
     session: aiohttp.ClientSession = field(init=False)
-    hub: Hub = field(init=False)
+    hub: AgentServer = field(init=False)
 
     async def admit(self, claim: Claim) -> Peer:
         if claim.token not in self.peers:
@@ -69,14 +69,14 @@ class Harness:
 @pytest.fixture
 async def harness() -> AsyncIterator[Harness]:
     made = Harness()
-    made.hub = Hub(
+    made.hub = AgentServer(
         admit=made.admit,
         check=made.check,
-        may_direct=lambda: made.holds_lease,
-        changed=made.changes.append,
-        refused=made.refusals.append,
+        is_leader=lambda: made.holds_lease,
+        on_change=made.changes.append,
+        on_rejection=made.refusals.append,
     )
-    server = certificates.make_server(made.authority, "127.0.0.1", datetime.now(UTC))
+    server = certificates.issue_server_certificate(made.authority, "127.0.0.1", datetime.now(UTC))
     made.port = await made.hub.start(0, certificates.server_context(server), "127.0.0.1")
     connector = aiohttp.TCPConnector(ssl=made.trust(made.authority.certificate_pem))
     made.session = aiohttp.ClientSession(connector=connector)
@@ -110,7 +110,7 @@ async def test_a_report_is_kept_and_answered(harness: Harness) -> None:
     await socket.send_bytes(messages.encode(replace_report(sequence=2)))
     assert (await directive(socket)).attempt == 1, "each report is answered, so that the agent knows it is confirmed"
     agent = harness.hub.agents(JOB)["pod-0"]
-    assert agent.connected and agent.report.sequence == 2 and agent.heard_seconds_ago < 5
+    assert agent.connected and agent.report.sequence == 2 and agent.heartbeat_age_seconds < 5
 
 
 async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(harness: Harness) -> None:
@@ -218,7 +218,7 @@ async def test_garbage_is_refused_and_the_hub_stays_up(
         socket = await harness.connect()
         await socket.send_bytes(garbage)
         code, words = await closing(socket)
-        assert code == CLOSE_GARBAGE and "no report" in words
+        assert code == CLOSE_MALFORMED and "no report" in words
     assert harness.refusals == ["garbage"] * 3 and len(refusals(caplog)) == 1, "logged once"
     await serves(harness)
 
@@ -345,14 +345,14 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     ],
 )
 def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:
-    assert server.relevant(replace_report(**change)) != server.relevant(REPORT)
+    assert server.extract_triggers(replace_report(**change)) != server.extract_triggers(REPORT)
 
 
 @pytest.mark.parametrize("data", [b'{"boot":"\xff"}', b'{"unknown":' + b"[" * 100_000], ids=["encoding", "nesting"])
 async def test_undecodable_report_closes_only_its_connection(harness: Harness, data: bytes) -> None:
     socket = await harness.connect()
     await socket.send_bytes(data)
-    assert (await closing(socket))[0] == CLOSE_GARBAGE
+    assert (await closing(socket))[0] == CLOSE_MALFORMED
     await serves(harness)
 
 

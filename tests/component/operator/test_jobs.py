@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator.controller.job_cache import Jobs
+from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.controller.resync import EVERY_SECONDS, Sweep
+from ciuic_operator.controller.resync import INTERVAL_SECONDS, Resync
 from ciuic_operator.core.errors import NotFound
 from ciuic_operator.kube.client import JobKey
 from ciuic_operator.telemetry.metrics import Metrics
@@ -29,59 +29,59 @@ def key(uid: str, version: int, name: str = "tiny") -> JobKey:
 
 
 def test_a_job_never_gets_older() -> None:
-    jobs = Jobs()
-    assert jobs.accept(job_body("u", 7, status={"attempt": 2}))
-    assert not jobs.streamed(job_body("u", 5, status={"attempt": 1})), "the stream is behind our own write"
-    assert not jobs.streamed(job_body("u", 7))
+    jobs = JobCache()
+    assert jobs.update(job_body("u", 7, status={"attempt": 2}))
+    assert not jobs.update_from_watch(job_body("u", 5, status={"attempt": 1})), "the stream is behind our own write"
+    assert not jobs.update_from_watch(job_body("u", 7))
     found = jobs.get("u")
     assert found is not None and found.job.status.attempt == 2
-    assert jobs.streamed(job_body("u", 10, status={"attempt": 2})), "versions are numbers, not text"
+    assert jobs.update_from_watch(job_body("u", 10, status={"attempt": 2})), "versions are numbers, not text"
 
 
 def test_a_name_belongs_to_its_newest_object() -> None:
-    jobs = Jobs()
-    jobs.accept(job_body("old", 5))
-    jobs.accept(job_body("new", 9))
-    jobs.accept(job_body("old", 6))
-    jobs.gone("old")
-    assert jobs.named("team", "tiny") == "new" and [one.job.uid for one in jobs.all()] == ["new"]
-    jobs.gone("new")
-    assert jobs.named("team", "tiny") is None
+    jobs = JobCache()
+    jobs.update(job_body("old", 5))
+    jobs.update(job_body("new", 9))
+    jobs.update(job_body("old", 6))
+    jobs.remove("old")
+    assert jobs.find_uid("team", "tiny") == "new" and [one.job.uid for one in jobs.all()] == ["new"]
+    jobs.remove("new")
+    assert jobs.find_uid("team", "tiny") is None
 
 
 def test_a_list_retires_what_it_lacks_but_not_what_is_younger() -> None:
-    jobs = Jobs()
+    jobs = JobCache()
     for uid, version in (("gone", 5), ("listed", 6), ("young", 30)):
-        jobs.streamed(job_body(uid, version))
+        jobs.update_from_watch(job_body(uid, version))
     assert jobs.compare(20, [key("listed", 6)]) == (["gone"], [])
 
 
 def test_a_stream_that_owes_a_change_grows_old_and_is_read_around() -> None:
     clock = Clock()
-    jobs = Jobs(clock)
-    jobs.streamed(job_body("u", 5))
+    jobs = JobCache(clock)
+    jobs.update_from_watch(job_body("u", 5))
     assert jobs.compare(20, [key("u", 9)]) == ([], [key("u", 9)])
-    jobs.accept(job_body("u", 9))
+    jobs.update(job_body("u", 9))
     clock.now = 400.0
-    assert jobs.stream_age() == 400.0, "a live read is no sign of life of the stream"
+    assert jobs.watch_lag_seconds() == 400.0, "a live read is no sign of life of the stream"
     jobs.compare(30, [key("u", 25)])
-    assert jobs.stream_age() == 400.0, "it has owed the first change all the time"
-    jobs.streamed(job_body("u", 9))
-    assert jobs.stream_age() == 0.0, "it lives, though it is a little behind"
-    jobs.streamed(job_body("u", 25))
-    assert jobs.compare(30, [key("u", 25)]) == ([], []) and jobs.stream_age() == 0.0
+    assert jobs.watch_lag_seconds() == 400.0, "it has owed the first change all the time"
+    jobs.update_from_watch(job_body("u", 9))
+    assert jobs.watch_lag_seconds() == 0.0, "it lives, though it is a little behind"
+    jobs.update_from_watch(job_body("u", 25))
+    assert jobs.compare(30, [key("u", 25)]) == ([], []) and jobs.watch_lag_seconds() == 0.0
 
 
 def test_our_own_write_does_not_hide_a_dead_stream() -> None:
     clock = Clock()
-    jobs = Jobs(clock)
-    jobs.streamed(job_body("u", 5))
-    jobs.accept(job_body("u", 9))
+    jobs = JobCache(clock)
+    jobs.update_from_watch(job_body("u", 5))
+    jobs.update(job_body("u", 9))
     jobs.compare(20, [key("u", 9)])
     clock.now = 301.0
-    assert jobs.stream_age() == 301.0
+    assert jobs.watch_lag_seconds() == 301.0
     jobs.compare(21, [])
-    assert jobs.stream_age() == 0.0, "a job that is gone is owed by nobody"
+    assert jobs.watch_lag_seconds() == 0.0, "a job that is gone is owed by nobody"
 
 
 @pytest.fixture
@@ -97,9 +97,14 @@ class Cluster:
         self.bodies: dict[str, dict[str, Any]] = {}
         self.seen: list[str] = []
         self.gone: list[str] = []
-        self.jobs = Jobs(clock)
-        self.sweep = Sweep(
-            jobs=self.jobs, list_jobs=self.list, read_job=self.read, seen=self._seen, gone=self._gone, clock=clock
+        self.jobs = JobCache(clock)
+        self.sweep = Resync(
+            jobs=self.jobs,
+            list_jobs=self.list,
+            read_job=self.read,
+            on_updated=self._seen,
+            on_deleted=self._gone,
+            clock=clock,
         )
 
     async def list(self) -> tuple[int, tuple[JobKey, ...]]:
@@ -113,20 +118,20 @@ class Cluster:
 
     def _seen(self, body: Any) -> None:
         self.seen.append(body["metadata"]["uid"])
-        self.jobs.accept(body)
+        self.jobs.update(body)
 
     def _gone(self, uid: str) -> None:
         self.gone.append(uid)
-        self.jobs.gone(uid)
+        self.jobs.remove(uid)
 
 
 async def test_the_sweep_does_what_the_stream_failed_to() -> None:
     clock = Clock()
     cluster = Cluster(clock)
-    cluster.jobs.streamed(job_body("deleted", 3, name="b"))
+    cluster.jobs.update_from_watch(job_body("deleted", 3, name="b"))
     cluster.bodies = {"new": job_body("new", 8), "odd": job_body("odd", 9, name="vanishing")}
-    clock.now = EVERY_SECONDS
-    await cluster.sweep.once()
+    clock.now = INTERVAL_SECONDS
+    await cluster.sweep.run_once()
     assert cluster.gone == ["deleted"] and cluster.seen == ["new"]
     assert cluster.sweep.age() == 0.0
     clock.now += 299.0
@@ -136,14 +141,14 @@ async def test_the_sweep_does_what_the_stream_failed_to() -> None:
 async def test_a_sweep_that_never_succeeds_grows_old() -> None:
     clock = Clock()
     cluster = Cluster(clock)
-    clock.now = EVERY_SECONDS * 2
-    assert cluster.sweep.age() == EVERY_SECONDS
+    clock.now = INTERVAL_SECONDS * 2
+    assert cluster.sweep.age() == INTERVAL_SECONDS
 
 
 def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ciuic_operator.controller.job_cache.parse", Mock(side_effect=OverflowError("too large")))
-    jobs = Jobs()
-    assert jobs.streamed(job_body("u", 5, status={"attempt": 3}))
+    jobs = JobCache()
+    assert jobs.update_from_watch(job_body("u", 5, status={"attempt": 3}))
     (parsed,) = jobs.all()
     assert "too large" in parsed.spec_unreadable and parsed.job.status.attempt == 3
     assert parsed.job.problems == ((Reason.INVALID_SPEC, parsed.spec_unreadable),)
@@ -152,7 +157,7 @@ def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pyt
 async def test_resync_continues_after_an_error_in_one_job() -> None:
     cluster = Cluster(Clock())
     cluster.bodies = {"bad": job_body("bad", 8, "bad", meta={"creationTimestamp": "?"}), "good": job_body("good", 9)}
-    await cluster.sweep.once()
+    await cluster.sweep.run_once()
     assert [parsed.job.uid for parsed in cluster.jobs.all()] == ["good"]
 
 
@@ -160,5 +165,5 @@ def test_metrics_omit_only_the_job_that_cannot_be_exported() -> None:
     good = parse(job_body(name="good")).job
     bad = replace(good, name="bad", status=good.status.model_copy(update={"highest_step": 10**400}))
     metrics = Metrics()
-    metrics.read_from(jobs=lambda: [bad, good], agents=lambda: 0, ages={})
+    metrics.register_sources(jobs=lambda: [bad, good], agents=lambda: 0, ages={})
     assert b'name="good"' in metrics.text() and b'name="bad"' not in metrics.text()

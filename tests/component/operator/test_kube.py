@@ -79,7 +79,7 @@ async def all_calls(one: Kube) -> None:
     await one.get_pod("team", "p")
     await one.is_pod_gone("team", "p", "u")
     await one.pod_events("team", "u")
-    await one.create_pod("team", {}, patient=True)
+    await one.create_pod("team", {}, wait_for_admission=True)
     await one.label_pod("team", "p", "u", {"ciuic.io/slot": "1"})
     await one.delete_pod("team", "p", "u", 0)
     await one.create_event("team", {})
@@ -128,7 +128,7 @@ async def test_nothing_is_written_without_the_lease(name: str) -> None:
 async def test_admission_webhooks_are_waited_for() -> None:
     """They may take 30 s, and the server asks none for a caller who has gone."""
     recorder = Recorder()
-    await Kube(recorder, lambda: True, write_seconds=3.5).create_pod("team", {}, patient=True)
+    await Kube(recorder, lambda: True, write_seconds=3.5).create_pod("team", {}, wait_for_admission=True)
     assert recorder.seconds[0] > 30
 
 

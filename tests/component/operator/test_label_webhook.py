@@ -12,7 +12,7 @@ import pytest
 
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_operator import label_webhook
-from ciuic_operator.agent_server.certificates import make_authority, make_server, server_context
+from ciuic_operator.agent_server.certificates import issue_server_certificate, make_authority, server_context
 from ciuic_operator.kube.client import LABEL_WEBHOOK_NAME, Kube
 from ciuic_operator.kube.transport import Transport
 from tests.support.processes.api_server import ApiServer, free_ports
@@ -60,7 +60,7 @@ async def test_server_survives_bad_requests_and_a_recreated_configuration(
     }
     name = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
     authority = make_authority(datetime.now(UTC))
-    tls = server_context(make_server(authority, "127.0.0.1", datetime.now(UTC)))
+    tls = server_context(issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC)))
     transport = await Transport.connect(str(account))
     kube = Kube(transport, lambda: True, write_seconds=60.0)
     task = asyncio.create_task(label_webhook.serve_webhook(kube, port, tls, authority.certificate_pem))

@@ -92,7 +92,7 @@ def lease(server: Server, release: str = "ns/a", pod: str = "pod-1", process: st
 
 @contextmanager
 def kept(one: Lease) -> Iterator[asyncio.Task[None]]:
-    task = asyncio.create_task(one.keep())
+    task = asyncio.create_task(one.keep_renewing())
     try:
         yield task
     finally:
@@ -107,15 +107,15 @@ async def within(seconds: float, one: Lease) -> None:
 async def test_a_free_lease_is_taken_and_renewed() -> None:
     server = Server()
     one = lease(server)
-    assert not one.held()
+    assert not one.is_held()
     await one.acquire()
-    assert one.held() and server.spec["holderIdentity"] == "ns/a/pod-1/p1"
+    assert one.is_held() and server.spec["holderIdentity"] == "ns/a/pod-1/p1"
     assert server.spec["leaseTransitions"] == 1
     assert server.body is not None and server.body["metadata"]["annotations"]["ciuic.io/release"] == "ns/a"
     renewed = server.spec["renewTime"]
     with kept(one):
         await eventually("renewed", lambda: server.spec["renewTime"] != renewed)
-    assert server.spec["leaseTransitions"] == 1 and one.held()
+    assert server.spec["leaseTransitions"] == 1 and one.is_held()
 
 
 async def test_without_renewal_it_stops_being_held_before_others_may_take_it() -> None:
@@ -123,9 +123,9 @@ async def test_without_renewal_it_stops_being_held_before_others_may_take_it() -
     one = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=30.0, clock=lambda: now[0])
     await one.acquire()
     now[0] = 19.9
-    assert one.held()
+    assert one.is_held()
     now[0] = 20.1
-    assert not one.held(), "ten seconds are left for a write that is under way"
+    assert not one.is_held(), "ten seconds are left for a write that is under way"
 
 
 async def test_a_stale_lease_of_the_own_release_is_waited_out() -> None:
@@ -135,7 +135,7 @@ async def test_a_stale_lease_of_the_own_release_is_waited_out() -> None:
     started = asyncio.get_running_loop().time()
     await within(5, successor)
     assert asyncio.get_running_loop().time() - started > 0.9, "the second that the Lease itself says"
-    assert successor.held() and server.spec["leaseTransitions"] == 2
+    assert successor.is_held() and server.spec["leaseTransitions"] == 2
 
 
 async def test_a_holder_whose_pod_is_gone_is_not_waited_out() -> None:
@@ -174,10 +174,10 @@ async def test_a_living_holder_of_the_own_release_is_waited_for() -> None:
         with pytest.raises(TimeoutError):
             await within(2.5, second)
         assert set(server.writes) == {"ns/a/pod-1/p1"}
-        await holder.give_up()
-        assert not holder.held()
+        await holder.release()
+        assert not holder.is_held()
         await within(5, second)
-    assert second.held()
+    assert second.is_held()
 
 
 async def test_a_living_holder_of_another_release_is_named() -> None:
@@ -194,7 +194,7 @@ async def test_a_dead_holder_of_another_release_is_replaced() -> None:
     await lease(server, release="prod/first").acquire()
     second = lease(server, release="test/second", pod="pod-9")
     await within(5, second)
-    assert second.held() and server.body is not None
+    assert second.is_held() and server.body is not None
     assert server.body["metadata"]["annotations"]["ciuic.io/release"] == "test/second"
 
 
@@ -203,7 +203,7 @@ async def test_a_restarted_container_need_not_wait() -> None:
     await lease(server, process="p1").acquire()
     again = lease(server, process="p2")
     await again.acquire()
-    assert again.held() and server.looks == 2
+    assert again.is_held() and server.looks == 2
 
 
 async def test_outside_a_cluster_nothing_tells_two_processes_apart() -> None:
@@ -217,7 +217,7 @@ async def test_a_given_up_lease_is_free_at_once() -> None:
     server = Server()
     one = lease(server, release="prod/first")
     await one.acquire()
-    await one.give_up()
+    await one.release()
     await lease(server, release="test/second", pod="pod-9").acquire()
     assert server.looks == 2
 
@@ -235,8 +235,8 @@ async def test_a_lease_that_another_took_is_lost() -> None:
         with pytest.raises(LeaseLost, match="ns/b/x/y"):
             await asyncio.wait_for(keeping, 5)
         assert server.looks == looks + 1, "nobody else says first that writes are refused"
-    assert not one.held()
-    await one.give_up()
+    assert not one.is_held()
+    await one.release()
     assert server.spec["holderIdentity"] == "ns/b/x/y", "what is another's is not given up"
 
 
@@ -247,13 +247,13 @@ async def test_it_is_given_up_though_the_answer_to_its_last_renewal_was_lost() -
     await one.acquire()
     assert server.body is not None
     await server.update_lease(server.body, 1.0)
-    await one.give_up()
+    await one.release()
     assert server.spec["holderIdentity"] == ""
 
 
 async def test_what_was_never_held_is_not_given_up() -> None:
     server = Server()
-    await lease(server).give_up()
+    await lease(server).release()
     assert server.writes == []
 
 
@@ -268,7 +268,7 @@ async def test_an_annotation_by_somebody_is_no_loss() -> None:
         await server.update_lease(touched, 1.0)
         written = len(server.writes)
         await eventually("renewed", lambda: len(server.writes) > written)
-        assert not keeping.done() and one.held()
+        assert not keeping.done() and one.is_held()
 
 
 async def test_a_server_that_does_not_answer_costs_the_lease_only_after_a_while() -> None:
@@ -281,11 +281,11 @@ async def test_a_server_that_does_not_answer_costs_the_lease_only_after_a_while(
         server.failing = None
         written = len(server.writes)
         await eventually("renewed", lambda: len(server.writes) > written)
-        assert one.held()
+        assert one.is_held()
         server.failing = Unavailable("no answer")
         with pytest.raises(LeaseLost, match="could not be renewed"):
             await asyncio.wait_for(keeping, 5)
-    assert not one.held()
+    assert not one.is_held()
 
 
 async def test_a_start_waits_for_the_server_but_not_for_rights() -> None:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE
-from ciuic_operator.kube.objects import node_record, pod_record
+from ciuic_operator.kube.objects import parse_node, parse_pod
 
 
 def pod(**parts: Any) -> bytes:
@@ -45,32 +45,32 @@ def container(name: str = "trainer", **fields: Any) -> dict[str, Any]:
 
 
 def test_identity() -> None:
-    record = pod_record(pod())
+    record = parse_pod(pod())
     assert (record.uid, record.version, record.namespace, record.job, record.owner) == ("u", 99, "team", "tiny", "job")
     assert (record.pod.slot, record.pod.incarnation, record.pod.node, record.pod.phase) == (1, 7, "node1", "Running")
     assert not record.pod.deleting and record.pod.created_at is not None
-    assert pod_record(pod(metadata={"deletionTimestamp": "2026-11-30T12:01:00Z"})).pod.deleting
+    assert parse_pod(pod(metadata={"deletionTimestamp": "2026-11-30T12:01:00Z"})).pod.deleting
 
 
 @pytest.mark.parametrize("label", ["x", "", "-1", "1.5"])
 def test_labels_that_name_no_slot(label: str) -> None:
     labels = {"ciuic.io/job": "tiny", "ciuic.io/slot": label, "ciuic.io/incarnation": "7"}
-    assert pod_record(pod(metadata={"labels": labels})).pod.slot == NO_SLOT
+    assert parse_pod(pod(metadata={"labels": labels})).pod.slot == NO_SLOT
 
 
 def test_a_spare_waits_for_a_slot() -> None:
     labels = {"ciuic.io/job": "tiny", "ciuic.io/slot": "spare", "ciuic.io/incarnation": "7"}
-    assert pod_record(pod(metadata={"labels": labels})).pod.slot == SPARE
+    assert parse_pod(pod(metadata={"labels": labels})).pod.slot == SPARE
 
 
 def test_a_pod_without_owner() -> None:
-    assert pod_record(pod(metadata={"ownerReferences": [{"uid": "job"}]})).owner == ""
-    assert pod_record(b'{"metadata":{"name":"p","uid":"u","resourceVersion":"1"}}').pod.phase == "Pending"
+    assert parse_pod(pod(metadata={"ownerReferences": [{"uid": "job"}]})).owner == ""
+    assert parse_pod(b'{"metadata":{"name":"p","uid":"u","resourceVersion":"1"}}').pod.phase == "Pending"
 
 
 def test_what_it_waits_for() -> None:
     waiting = {"waiting": {"reason": "ImagePullBackOff", "message": "Back-off pulling image x"}}
-    seen = pod_record(pod(status={"containerStatuses": [container("side"), container(state=waiting)]})).pod
+    seen = parse_pod(pod(status={"containerStatuses": [container("side"), container(state=waiting)]})).pod
     assert (seen.waiting_reason, seen.waiting_message) == ("ImagePullBackOff", "Back-off pulling image x")
     init = {"waiting": {"reason": "ErrImagePull", "message": "no such image"}}
     initializing = {"waiting": {"reason": "PodInitializing"}}
@@ -78,36 +78,36 @@ def test_what_it_waits_for() -> None:
         "initContainerStatuses": [container("init", state=init)],
         "containerStatuses": [container(state=initializing)],
     }
-    assert pod_record(pod(status=statuses)).pod.waiting_reason == "ErrImagePull"
+    assert parse_pod(pod(status=statuses)).pod.waiting_reason == "ErrImagePull"
     other = {"containerStatuses": [container("side", state=waiting)]}
-    assert pod_record(pod(status=other)).pod.waiting_reason == "", "only the trainer container counts"
+    assert parse_pod(pod(status=other)).pod.waiting_reason == "", "only the trainer container counts"
 
 
 def test_why_it_is_not_scheduled() -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes: cpu"}
-    assert pod_record(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"
+    assert parse_pod(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"
     scheduled = condition | {"status": "True"}
-    assert pod_record(pod(status={"conditions": [scheduled]})).pod.unschedulable == ""
+    assert parse_pod(pod(status={"conditions": [scheduled]})).pod.unschedulable == ""
 
 
 def test_why_it_was_disrupted() -> None:
-    evicted = pod_record(pod(status={"phase": "Failed", "reason": "Evicted", "message": "Its disk is full. "})).pod
+    evicted = parse_pod(pod(status={"phase": "Failed", "reason": "Evicted", "message": "Its disk is full. "})).pod
     assert (evicted.status_reason, evicted.status_message) == ("Evicted", "Its disk is full.")
     target = {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}
-    assert pod_record(pod(status={"conditions": [target]})).pod.status_reason == "PreemptionByScheduler"
-    assert pod_record(pod(status={"conditions": [target | {"status": "False"}]})).pod.status_reason == ""
+    assert parse_pod(pod(status={"conditions": [target]})).pod.status_reason == "PreemptionByScheduler"
+    assert parse_pod(pod(status={"conditions": [target | {"status": "False"}]})).pod.status_reason == ""
 
 
 def test_how_it_ended() -> None:
     ended = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": ""}}
-    seen = pod_record(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
+    seen = parse_pod(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
     assert seen.exit_message == "OOMKilled, exit code 137" and seen.oom_killed and seen.restarts == 3
     spoken = {"terminated": {"exitCode": 2, "reason": "Error", "message": "no such file\n"}}
-    seen = pod_record(pod(status={"containerStatuses": [container(state=spoken, lastState=ended)]})).pod
+    seen = parse_pod(pod(status={"containerStatuses": [container(state=spoken, lastState=ended)]})).pod
     assert seen.exit_message == "Error, exit code 2: no such file", "the newest end counts"
     for code, state, done in ((0, "state", True), (2, "state", False), (0, "lastState", False)):
         statuses = [container("side"), container() | {state: {"terminated": {"exitCode": code}}}]
-        assert pod_record(pod(status={"containerStatuses": statuses})).pod.done is done
+        assert parse_pod(pod(status={"containerStatuses": statuses})).pod.done is done
 
 
 def node(ready: str | None, *taints: dict[str, str]) -> bytes:
@@ -121,7 +121,7 @@ def node(ready: str | None, *taints: dict[str, str]) -> bytes:
 
 @pytest.mark.parametrize(("ready", "expected"), [("True", True), ("False", False), ("Unknown", False), (None, False)])
 def test_node_readiness(ready: str | None, expected: bool) -> None:
-    assert node_record(node(ready)).node.ready is expected
+    assert parse_node(node(ready)).node.ready is expected
 
 
 def test_what_a_node_is_like() -> None:
@@ -132,17 +132,17 @@ def test_what_a_node_is_like() -> None:
     body = msgspec.json.decode(node("True", pressure, gpu))
     body["spec"]["unschedulable"] = True
     body["status"]["allocatable"] = {"cpu": "8", "nvidia.com/gpu": "8", "rdma/hca": "1"}
-    found = node_record(msgspec.json.encode(body)).node
-    assert found.likeness == ("gpu:NoSchedule", "nvidia.com/gpu", "rdma/hca") and found.cordoned
-    plain = node_record(node("True")).node
-    assert plain.likeness == () and not plain.cordoned
+    found = parse_node(msgspec.json.encode(body)).node
+    assert found.traits == ("gpu:NoSchedule", "nvidia.com/gpu", "rdma/hca") and found.cordoned
+    plain = parse_node(node("True")).node
+    assert plain.traits == () and not plain.cordoned
 
 
 def test_node_taints() -> None:
     key = "node.kubernetes.io/unreachable"
-    assert node_record(node("Unknown", {"key": key, "effect": "NoExecute"})).node.unreachable
-    assert not node_record(node("Unknown", {"key": key, "effect": "NoSchedule"})).node.unreachable
-    assert not node_record(node("True", {"key": "gpu", "effect": "NoExecute"})).node.unreachable
+    assert parse_node(node("Unknown", {"key": key, "effect": "NoExecute"})).node.unreachable
+    assert not parse_node(node("Unknown", {"key": key, "effect": "NoSchedule"})).node.unreachable
+    assert not parse_node(node("True", {"key": "gpu", "effect": "NoExecute"})).node.unreachable
 
 
 @pytest.mark.parametrize(
@@ -163,5 +163,5 @@ def test_node_taints() -> None:
     ],
 )
 def test_a_node_that_goes_is_like_those_that_stay(key: str, goes: bool) -> None:
-    found = node_record(node("True", {"key": key, "effect": "NoSchedule"})).node
-    assert (found.leaving, found.likeness) == ((key, ()) if goes else ("", (f"{key}:NoSchedule",)))
+    found = parse_node(node("True", {"key": key, "effect": "NoSchedule"})).node
+    assert (found.termination_taint, found.traits) == ((key, ()) if goes else ("", (f"{key}:NoSchedule",)))

@@ -9,16 +9,22 @@ import pytest
 
 from ciuic_api.names import NO_SLOT
 from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
-from ciuic_operator.controller.creation_errors import Obstacles
-from ciuic_operator.controller.job_cache import Jobs
-from ciuic_operator.controller.observe import HELD_UP_SECONDS, OWNER_SECONDS, WARNING_SECONDS, Observation, Observe
+from ciuic_operator.controller.creation_errors import CreationErrors
+from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.observe import (
+    EVENT_POLL_SECONDS,
+    OWNER_TTL_SECONDS,
+    WARNING_TTL_SECONDS,
+    Observation,
+    Observer,
+)
 from ciuic_operator.core.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.core.model import Agent, Fleet, Node
+from ciuic_operator.core.model import Agent, NamespaceHealth, Node
 from ciuic_operator.core.receivers import Receiver, ReceiverType
 from ciuic_operator.core.status import timestamp
 from ciuic_operator.kube.client import JobKey, PodEvent
 from ciuic_operator.kube.informer import Store
-from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, pod_record
+from ciuic_operator.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
@@ -34,7 +40,7 @@ class Sources:
     """UIDs of the jobs that a live list shows."""
     lists: int = 0
     live_pods: dict[str, PodRecord] = field(default_factory=dict)
-    obstacles: Obstacles = field(default_factory=lambda: Obstacles(lambda: 0.0))
+    obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
     warnings: tuple[PodEvent, ...] = ()
     events_error: KubeError | None = None
     asked: list[str] = field(default_factory=list)
@@ -42,25 +48,25 @@ class Sources:
     now: float = 0.0
 
     def __post_init__(self) -> None:
-        self.jobs = Jobs()
+        self.jobs = JobCache()
         self.body.setdefault("status", {}).setdefault("internal", {}).setdefault("nextIncarnation", 2)
-        self.jobs.accept(self.body)
+        self.jobs.update(self.body)
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
-        self.observe = Observe(
+        self.observe = Observer(
             jobs=self.jobs,
             pods=self.pods,
             nodes=self.nodes,
             agents=lambda uid: self.agents,
-            hub_seconds=lambda: 12.0,
+            server_uptime=lambda: 12.0,
             list_jobs=self.list_jobs,
             read_pod=self.read_pod,
             pod_events=self.pod_events,
-            obstacles=self.obstacles,
+            creation_errors=self.obstacles,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
             max_correlated_backoff_seconds=120,
-            hub="wss://hub:8443/v1/agent#1",
+            server_identity="wss://hub:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,
             clock=lambda: self.now,
@@ -82,14 +88,14 @@ class Sources:
         return self.warnings
 
     def pod(self, name: str, **fields: Any) -> PodRecord:
-        record = pod_record(msgspec.json.encode(pod_body(name, **fields)))
-        self.pods.seen(record)
+        record = parse_pod(msgspec.json.encode(pod_body(name, **fields)))
+        self.pods.update_from_watch(record)
         return record
 
     def agent(self, name: str, **fields: Any) -> None:
         report = Report(boot="b", sequence=1, incarnation=0, attempt=0, state=AgentState.QUIESCED, **fields)
         uid = f"uid-{name}"
-        self.agents[uid] = Agent(pod_uid=uid, report=report, connected=True, heard_seconds_ago=0.5)
+        self.agents[uid] = Agent(pod_uid=uid, report=report, connected=True, heartbeat_age_seconds=0.5)
 
     async def seen(self) -> Observation:
         found = await self.observe("u")
@@ -107,16 +113,16 @@ async def test_the_plain_facts() -> None:
     sources.pod("tiny-0-0", slot=0, incarnation=0)
     sources.agent("tiny-0-0")
     sources.agent("stranger")
-    sources.nodes.seen(NodeRecord(uid="n", version=1, node=Node(name="n1", ready=True, unreachable=False)))
-    sources.nodes.seen(NodeRecord(uid="m", version=1, node=Node(name="n2", ready=True, unreachable=False)))
+    sources.nodes.update_from_watch(NodeRecord(uid="n", version=1, node=Node(name="n1", ready=True, unreachable=False)))
+    sources.nodes.update_from_watch(NodeRecord(uid="m", version=1, node=Node(name="n2", ready=True, unreachable=False)))
     found = await sources.seen()
     world = found.world
     assert found.version == "5" and not found.unreadable
     assert [pod.name for pod in world.pods] == ["tiny-0-0", "tiny-1-1"]
     assert set(world.agents) == {"uid-tiny-0-0"}, "only agents of pods that are this job's"
     assert set(world.nodes) == {"n1"}
-    assert world.now == NOW and world.cluster == "here" and world.hub_started_seconds_ago == 12.0
-    assert world.owner_alive is None and world.foreign_pods == () and world.refused == ""
+    assert world.now == NOW and world.cluster == "here" and world.server_uptime_seconds == 12.0
+    assert world.owner_alive is None and world.foreign_pods == () and world.pod_rejection == ""
     assert await sources.observe("nobody") is None
 
 
@@ -129,7 +135,7 @@ async def test_a_node_that_goes_is_looked_at_until_it_has_gone() -> None:
     sources = Sources(job_body("u", 5, status={"excludedNodes": [avoided[0], avoided[1] | {"node": "n2"}]}))
     for name in ("n1", "n2"):
         node = Node(name=name, ready=True, unreachable=False, cordoned=True)
-        sources.nodes.seen(NodeRecord(uid=name, version=1, node=node))
+        sources.nodes.update_from_watch(NodeRecord(uid=name, version=1, node=node))
     assert set((await sources.seen()).world.nodes) == {"n1"}
 
 
@@ -141,7 +147,7 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
         sources.pod("past-0-0", owner="past", job="past", spec={"nodeName": "free"}, status={"phase": "Succeeded"})
         sources.pod("forged", owner="nobody", job="x", spec={"nodeName": "free"})
         for name in ("other", "past"):
-            sources.jobs.accept(job_body(name, 5, name, status={"internal": {"nextIncarnation": 1}}))
+            sources.jobs.update(job_body(name, 5, name, status={"internal": {"nextIncarnation": 1}}))
         states: dict[str, dict[str, Any]] = {
             "taken": {},
             "taken too": {},
@@ -152,7 +158,7 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
         }
         for name, state in states.items():
             node = replace(Node(name=name, ready=True, unreachable=False), **state)
-            sources.nodes.seen(NodeRecord(uid=name, version=1, node=node))
+            sources.nodes.update_from_watch(NodeRecord(uid=name, version=1, node=node))
         sources.agent("tiny-0-0", gpu_faults=faults)
         return set((await sources.seen()).world.free_nodes)
 
@@ -191,11 +197,13 @@ async def test_a_namesake_on_a_lost_node_holds_up_nobody() -> None:
     sources = Sources()
     ending = {"deletionTimestamp": "2026-11-30T11:00:00Z"}
     for node, unreachable in (("lost", True), ("well", False)):
-        sources.nodes.seen(NodeRecord(uid=node, version=1, node=Node(name=node, ready=True, unreachable=unreachable)))
+        sources.nodes.update_from_watch(
+            NodeRecord(uid=node, version=1, node=Node(name=node, ready=True, unreachable=unreachable))
+        )
         sources.pod(f"tiny-{node}", owner="old", spec={"nodeName": node}, metadata=ending)
         taken = pod_body(f"taken-{node}", owner="x", job="x", spec={"nodeName": node}, metadata=ending)
-        sources.live_pods[f"taken-{node}"] = pod_record(msgspec.json.encode(taken))
-        sources.obstacles.name_taken("u", f"taken-{node}")
+        sources.live_pods[f"taken-{node}"] = parse_pod(msgspec.json.encode(taken))
+        sources.obstacles.record_name_conflict("u", f"taken-{node}")
     assert (await sources.seen()).world.foreign_pods == ("taken-well", "tiny-well")
 
 
@@ -209,9 +217,9 @@ async def test_a_namesake_that_has_ended_holds_up_nobody() -> None:
 
 async def test_a_name_that_somebody_took_is_waited_for_until_it_is_free() -> None:
     sources = Sources()
-    stranger = pod_record(msgspec.json.encode(pod_body("tiny-0-0", owner="x", job="unlabelled")))
+    stranger = parse_pod(msgspec.json.encode(pod_body("tiny-0-0", owner="x", job="unlabelled")))
     sources.live_pods["tiny-0-0"] = stranger
-    sources.obstacles.name_taken("u", "tiny-0-0")
+    sources.obstacles.record_name_conflict("u", "tiny-0-0")
     assert (await sources.seen()).world.foreign_pods == ("tiny-0-0",)
     assert (await sources.seen()).world.foreign_pods == ("tiny-0-0",)
     del sources.live_pods["tiny-0-0"]
@@ -222,8 +230,8 @@ async def test_a_name_that_somebody_took_is_waited_for_until_it_is_free() -> Non
 
 async def test_what_the_server_refused_is_in_the_world() -> None:
     sources = Sources()
-    sources.obstacles.refuse("u", "exceeded quota")
-    assert (await sources.seen()).world.refused == "exceeded quota"
+    sources.obstacles.set_rejection("u", "exceeded quota")
+    assert (await sources.seen()).world.pod_rejection == "exceeded quota"
 
 
 class TestOwner:
@@ -264,9 +272,9 @@ class TestOwner:
         sources.agent("tiny-0-0", run=owned())
         await sources.seen()
         sources.living = []
-        sources.now = OWNER_SECONDS - 1
+        sources.now = OWNER_TTL_SECONDS - 1
         assert (await sources.seen()).world.owner_alive is True and sources.lists == 1
-        sources.now = OWNER_SECONDS + 1
+        sources.now = OWNER_TTL_SECONDS + 1
         assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
         sources.now = 1e6
         assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
@@ -275,7 +283,7 @@ class TestOwner:
 class TestHeldUp:
     """What a pod waits for that does not start stands in events alone."""
 
-    def waiting(self, seconds: float = HELD_UP_SECONDS + 1, waits: str = "ContainerCreating") -> Sources:
+    def waiting(self, seconds: float = EVENT_POLL_SECONDS + 1, waits: str = "ContainerCreating") -> Sources:
         sources = Sources()
         container = {"name": "trainer", "state": {"waiting": {"reason": waits}}}
         sources.pod(
@@ -300,21 +308,21 @@ class TestHeldUp:
         sources = self.waiting()
         pulls = PodEvent(reason="Pulling", message="a large image", last_timestamp=NOW - timedelta(seconds=50))
         sources.warnings = (self.warning("NetworkNotReady", "cni", 51), pulls)
-        assert (await sources.seen()).world.held_up == {}
+        assert (await sources.seen()).world.startup_warnings == {}
 
     async def test_the_newest_warning_is_in_the_world_and_read_again_after_a_while(self) -> None:
         sources = self.waiting()
         for _ in range(2):
-            assert (await sources.seen()).world.held_up == {"uid-tiny-0-0": "FailedMount: no configmap helo"}
+            assert (await sources.seen()).world.startup_warnings == {"uid-tiny-0-0": "FailedMount: no configmap helo"}
         assert sources.asked == ["uid-tiny-0-0"]
-        sources.now, sources.warnings = HELD_UP_SECONDS + 1, ()
-        assert (await sources.seen()).world.held_up == {}
+        sources.now, sources.warnings = EVENT_POLL_SECONDS + 1, ()
+        assert (await sources.seen()).world.startup_warnings == {}
 
     async def test_without_them_the_job_is_planned_all_the_same(self) -> None:
         sources = self.waiting()
         sources.events_error = Unavailable("GET /events: 429")
         for _ in range(2):
-            assert (await sources.seen()).world.held_up == {}
+            assert (await sources.seen()).world.startup_warnings == {}
         assert sources.asked == ["uid-tiny-0-0"], "asked again after a while"
 
     async def test_events_of_a_deleted_job_are_dropped(self) -> None:
@@ -322,17 +330,17 @@ class TestHeldUp:
         await sources.seen()
         sources.observe.forget("u")
         sources.warnings = ()
-        assert (await sources.seen()).world.held_up == {}
+        assert (await sources.seen()).world.startup_warnings == {}
 
     async def test_an_old_warning_is_not_believed(self) -> None:
         sources = self.waiting()
-        sources.warnings = (self.warning("FailedMount", "long ago", WARNING_SECONDS + 1),)
-        assert (await sources.seen()).world.held_up == {}
+        sources.warnings = (self.warning("FailedMount", "long ago", WARNING_TTL_SECONDS + 1),)
+        assert (await sources.seen()).world.startup_warnings == {}
 
     @pytest.mark.parametrize(("seconds", "waits"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])
     async def test_nothing_is_asked_of_a_young_pod_or_one_that_says_why(self, seconds: float, waits: str) -> None:
         sources = self.waiting(seconds, waits)
-        assert (await sources.seen()).world.held_up == {} and sources.asked == []
+        assert (await sources.seen()).world.startup_warnings == {} and sources.asked == []
 
 
 class TestUnreadable:
@@ -376,9 +384,9 @@ async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
             {"state": "Failed", "attempt": 1, "failureHistory": [failed]},
         )
     ):
-        sources.jobs.accept(job_body(f"other-{number}", 5, f"other-{number}", status=told))
+        sources.jobs.update(job_body(f"other-{number}", 5, f"other-{number}", status=told))
         foreign = job_body(f"foreign-{number}", 5, f"foreign-{number}", status=told)
         foreign["metadata"]["namespace"] = "other-team"
-        sources.jobs.accept(foreign)
+        sources.jobs.update(foreign)
     world = (await sources.seen()).world
-    assert (world.fleet, world.max_correlated_backoff_seconds) == (Fleet(jobs=7, failing=2), 120)
+    assert (world.namespace_health, world.max_correlated_backoff_seconds) == (NamespaceHealth(jobs=7, failing=2), 120)

@@ -8,7 +8,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
 from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
-from ciuic_operator.diagnosis.log_rules import followed
+from ciuic_operator.diagnosis.log_rules import get_active_rules
 
 BODY: dict[str, Any] = {
     "apiVersion": "ciuic.io/v1alpha1",
@@ -109,7 +109,7 @@ def test_an_expression_that_only_the_api_server_knows_is_no_reason_to_leave_a_jo
     ((reason, sentence),) = parsed.job.problems
     assert reason is Reason.INVALID_SPEC and not parsed.spec_unreadable
     assert sentence.startswith("watchdog.logRules[].pattern of rule x is a{,99999999999}, which is not"), sentence
-    assert next(rule.name for rule in followed(parsed.job)) == "y"
+    assert next(rule.name for rule in get_active_rules(parsed.job)) == "y"
 
 
 def test_nodes_to_be_avoided() -> None:

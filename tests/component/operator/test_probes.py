@@ -9,7 +9,7 @@ import pytest
 
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator.telemetry.metrics import Metrics
-from ciuic_operator.telemetry.probes import SILENT_SECONDS, Probes, progress
+from ciuic_operator.telemetry.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
 from tests.support import builders
 
 
@@ -30,18 +30,18 @@ async def test_waiting_for_the_lease_is_alive_but_not_ready(probes: tuple[Probes
     one, url = probes
     assert (await get(f"{url}/healthz"))[0] == 200
     assert (await get(f"{url}/readyz"))[0] == 503
-    one.ready(True)
+    one.set_ready(True)
     assert (await get(f"{url}/readyz"))[0] == 200
 
 
 async def test_a_watch_without_progress_is_dead(probes: tuple[Probes, str]) -> None:
     one, url = probes
-    age = [SILENT_SECONDS]
-    one.watch_over({"watch of pods": progress(lambda: age[0]), "lease": lambda: ""})
+    age = [STALL_TIMEOUT_SECONDS]
+    one.set_liveness_checks({"watch of pods": make_progress_check(lambda: age[0]), "lease": lambda: ""})
     assert await get(f"{url}/healthz") == (200, "ok")
     age[0] += 1
     assert await get(f"{url}/healthz") == (503, "watch of pods: no progress for 301 s")
-    one.watch_over({"lease": lambda: "not held"})
+    one.set_liveness_checks({"lease": lambda: "not held"})
     assert await get(f"{url}/healthz") == (503, "lease: not held")
 
 
@@ -57,10 +57,10 @@ def test_the_numbers_are_those_that_were_told() -> None:
         builders.job(), status=JobStatus(state=State.RUNNING, attempt=3, highest_step=40, tokens_per_second=9)
     )
     pending = replace(builders.job(), name="other")
-    metrics.read_from(jobs=lambda: [running, pending], agents=lambda: 2, ages={"pods": lambda: 1.5})
-    metrics.decided("Training")
-    metrics.failed(ValueError())
-    metrics.refused("garbage")
+    metrics.register_sources(jobs=lambda: [running, pending], agents=lambda: 2, ages={"pods": lambda: 1.5})
+    metrics.record_reconcile("Training")
+    metrics.record_error(ValueError())
+    metrics.record_rejection("garbage")
     metrics.receiver("oncall")
     metrics.alerts_sent("oncall", 3)
     metrics.alerts_dropped("oncall", 2)

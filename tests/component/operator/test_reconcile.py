@@ -11,13 +11,13 @@ import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_operator.controller import reconcile
-from ciuic_operator.controller.execute import Execute
-from ciuic_operator.controller.job_cache import Jobs
-from ciuic_operator.controller.observe import Observation, Observe
+from ciuic_operator.controller.execute import Executor
+from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.observe import Observation, Observer
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.core.errors import Conflict, LeaseLost, NotFound, Unavailable
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.kube.events import Events
+from ciuic_operator.kube.events import EventRecorder
 from ciuic_operator.telemetry import probes
 from ciuic_operator.telemetry.metrics import Metrics
 from tests.support.kube_objects import job_body
@@ -28,7 +28,7 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
 @dataclass
 class Harness:
-    jobs: Jobs = field(default_factory=Jobs)
+    jobs: JobCache = field(default_factory=JobCache)
     metrics: Metrics = field(default_factory=Metrics)
     passes: list[str] = field(default_factory=list)
     """Job UIDs in the order of their decisions."""
@@ -45,12 +45,12 @@ class Harness:
     now: float = 0.0
 
     def __post_init__(self) -> None:
-        self.sender = Events(self.create_event, lambda: NOW)
+        self.sender = EventRecorder(self.create_event, lambda: NOW)
         self.reconciler = Reconciler(
             jobs=self.jobs,
-            observe=cast(Observe, self.observe),
+            observe=cast(Observer, self.observe),
             plan=self.plan,
-            execute=cast(Execute, self.execute),
+            execute=cast(Executor, self.execute),
             events=self.sender,
             metrics=self.metrics,
             read_job=self.read,
@@ -106,12 +106,12 @@ async def harness() -> AsyncIterator[Harness]:
 
 
 async def test_news_and_wakes_make_a_pass_and_old_news_do_not(harness: Harness) -> None:
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
-    harness.reconciler.job_seen(job_body("u", 4), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 4), from_stream=True)
     await harness.passed(1)
-    harness.reconciler.job_seen(job_body("u", 6), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 6), from_stream=True)
     await harness.passed(2)
     harness.reconciler.wake("u")
     await harness.passed(3)
@@ -120,13 +120,13 @@ async def test_news_and_wakes_make_a_pass_and_old_news_do_not(harness: Harness) 
 
 async def test_it_comes_back_by_itself_when_the_plan_says_so(harness: Harness) -> None:
     harness.results = [0.0, 0.01, 0.0]
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(4)
 
 
 async def test_a_wake_during_a_pass_is_not_lost(harness: Harness) -> None:
     harness.hold = asyncio.Event()
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
     harness.reconciler.wake("u")
     harness.hold.set()
@@ -134,18 +134,18 @@ async def test_a_wake_during_a_pass_is_not_lost(harness: Harness) -> None:
 
 
 async def test_a_deleted_job_is_forgotten_and_its_loop_ends(harness: Harness) -> None:
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
-    harness.reconciler.job_gone("u")
+    harness.reconciler.on_job_deleted("u")
     harness.reconciler.wake("u")
     await harness.passed(1)
-    assert harness.forgotten == ["u"] and harness.jobs.get("u") is None and not harness.reconciler.stuck(0.0)
+    assert harness.forgotten == ["u"] and harness.jobs.get("u") is None and not harness.reconciler.find_stuck_jobs(0.0)
 
 
 async def test_a_conflict_reads_the_job_and_decides_anew(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("u", 9, status={"attempt": 3})
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(2)
     found = harness.jobs.get("u")
     assert found is not None and found.version == "9"
@@ -155,7 +155,7 @@ async def test_a_conflict_reads_the_job_and_decides_anew(harness: Harness) -> No
 async def test_a_conflict_over_a_deleted_job_ends_its_loop(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = NotFound("gone")
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("forgotten", lambda: harness.forgotten == ["u"])
     await harness.passed(1)
 
@@ -163,7 +163,7 @@ async def test_a_conflict_over_a_deleted_job_ends_its_loop(harness: Harness) -> 
 async def test_a_conflict_over_a_job_that_was_made_anew_serves_the_new_one(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("new", 9)
-    harness.reconciler.job_seen(job_body("old", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("old", 5), from_stream=True)
     await harness.passed(2)
     assert harness.passes == ["old", "new"] and harness.forgotten == ["old"]
 
@@ -172,7 +172,7 @@ async def test_endless_conflicts_slow_down(harness: Harness, monkeypatch: pytest
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Conflict("modified")] * 50
     harness.live = job_body("u", 5)
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("some passes", lambda: len(harness.passes) >= 4)
     await harness.settled()
     assert len(harness.passes) == 4
@@ -181,7 +181,7 @@ async def test_endless_conflicts_slow_down(harness: Harness, monkeypatch: pytest
 async def test_an_error_backs_off_and_wakes_do_not_hammer(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Unavailable("POST /x: no answer")]
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
     for _ in range(100):
         harness.reconciler.wake("u")
@@ -192,7 +192,7 @@ async def test_an_error_backs_off_and_wakes_do_not_hammer(harness: Harness, monk
 async def test_what_failed_is_tried_again_and_said_once(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     harness.results = [Unavailable("POST /x: no answer")] * 2
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("it tries again", lambda: len(harness.passes) == 3)
     failed = [line for line in caplog.messages if "a pass failed" in line]
     assert len(failed) == 1 and "no answer" in failed[0], "said once, however often it fails"
@@ -201,11 +201,11 @@ async def test_what_failed_is_tried_again_and_said_once(harness: Harness, caplog
 
 async def test_a_new_spec_may_be_the_remedy_and_is_tried_at_once(harness: Harness) -> None:
     harness.results = [Unavailable("POST /x: no answer", retry_after=3600.0)]
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
-    harness.reconciler.job_seen(job_body("u", 6), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 6), from_stream=True)
     await harness.passed(1)
-    harness.reconciler.job_seen(job_body("u", 7, meta={"generation": 2}), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 7, meta={"generation": 2}), from_stream=True)
     await harness.passed(2)
 
 
@@ -218,8 +218,8 @@ async def test_a_mistake_in_one_job_does_not_stop_the_others(
         return Reason.TRAINING
 
     harness.decide = decide
-    harness.reconciler.job_seen(job_body("bad", 5, name="bad"), from_stream=True)
-    harness.reconciler.job_seen(job_body("good", 5, name="good"), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("bad", 5, name="bad"), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("good", 5, name="good"), from_stream=True)
     await eventually("the good one passes", lambda: "good" in harness.passes)
     await eventually("the bad one is tried again", lambda: harness.passes.count("bad") == 2)
     assert caplog.text.count("Traceback") == 1, "with its place, once"
@@ -228,16 +228,16 @@ async def test_a_mistake_in_one_job_does_not_stop_the_others(
 
 async def test_a_lost_lease_is_told_and_nothing_is_tried(harness: Harness) -> None:
     harness.results = [LeaseLost("not held")]
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     with pytest.raises(LeaseLost, match="run out"):
-        await asyncio.wait_for(harness.reconciler.run_out(), 5)
+        await asyncio.wait_for(harness.reconciler.wait_for_lease_loss(), 5)
     harness.reconciler.wake("u")
     await harness.passed(1)
 
 
 async def test_what_can_not_be_read_is_left_alone_and_said(harness: Harness) -> None:
     harness.unreadable = "status.attempt is 'four': not a number"
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("an event", lambda: harness.events)
     harness.reconciler.wake("u")
     await harness.settled()
@@ -250,20 +250,20 @@ async def test_what_can_not_be_read_is_left_alone_and_said(harness: Harness) -> 
 
 async def test_a_pass_that_never_ends_is_stuck(harness: Harness) -> None:
     harness.hold = asyncio.Event()
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
-    assert harness.reconciler.stuck(300.0) == []
+    assert harness.reconciler.find_stuck_jobs(300.0) == []
     harness.now = 301.0
-    assert harness.reconciler.stuck(300.0) == ["u"]
+    assert harness.reconciler.find_stuck_jobs(300.0) == ["u"]
     harness.hold.set()
     await harness.settled()
-    assert harness.reconciler.stuck(300.0) == [], "waiting is not being stuck"
+    assert harness.reconciler.find_stuck_jobs(300.0) == [], "waiting is not being stuck"
 
 
 async def test_a_stop_lets_a_pass_end(harness: Harness) -> None:
     harness.hold = asyncio.Event()
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
-    harness.reconciler.job_seen(job_body("idle", 5, name="idle"), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("idle", 5, name="idle"), from_stream=True)
     await harness.passed(2)
     stopping = asyncio.create_task(harness.reconciler.stop(5.0))
     await harness.settled()
@@ -280,7 +280,7 @@ async def test_only_a_change_of_reason_is_logged(harness: Harness, caplog: pytes
     reasons = [Reason.TRAINING, Reason.TRAINING, Reason.RANK_KILLED, Reason.TRAINING]
     harness.decide = lambda world: reasons[min(len(harness.passes), 4) - 1]
     harness.results = [0.0, 0.0, 0.0]
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(4)
     said = [line.split(": ")[1] for line in caplog.messages if "attempt" in line]
     assert said == ["Training (attempt 0)", "RankKilled (attempt 0)", "Training (attempt 0)"]
@@ -290,14 +290,14 @@ async def test_only_a_change_of_reason_is_logged(harness: Harness, caplog: pytes
 async def test_error_after_a_conflict_does_not_end_the_loop(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = OverflowError("unexpected")
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(2)
-    assert harness.reconciler.stuck(300.0) == []
+    assert harness.reconciler.find_stuck_jobs(300.0) == []
 
 
 async def test_slow_pass_is_retried_before_liveness_fails(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert reconcile.PASS_TIMEOUT_SECONDS < probes.SILENT_SECONDS
+    assert reconcile.PASS_TIMEOUT_SECONDS < probes.STALL_TIMEOUT_SECONDS
     monkeypatch.setattr(reconcile, "PASS_TIMEOUT_SECONDS", 0.01)
     harness.hold = asyncio.Event()
-    harness.reconciler.job_seen(job_body("u", 5), from_stream=True)
+    harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("the pass is retried", lambda: len(harness.passes) >= 2)

@@ -28,7 +28,7 @@ def test_everything_can_be_said() -> None:
             "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS": "0",
         }
     )
-    assert [receiver.name for receiver in chosen.receivers] == ["oncall"] and chosen.alerts_folder == "/y"
+    assert [receiver.name for receiver in chosen.receivers] == ["oncall"] and chosen.alerts_dir == "/y"
     assert chosen.chaos_allowed
     assert chosen.max_correlated_backoff_seconds == 0
     assert chosen.release == "ml/ds" and chosen.hub_ca_secret == "ds-hub-ca"

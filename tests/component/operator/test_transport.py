@@ -18,10 +18,10 @@ from ciuic_operator.core.errors import (
     KubeError,
     LeaseLost,
     NotFound,
-    Silent,
     Unavailable,
+    WatchTimeout,
 )
-from ciuic_operator.kube.transport import AT_ONCE, Transport
+from ciuic_operator.kube.transport import MAX_CONCURRENT_REQUESTS, Transport
 from tests.support.waiting import eventually
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -103,8 +103,8 @@ async def test_what_may_not_be_written_any_more_is_not_when_its_turn_comes(serve
         raise LeaseLost("not held")
 
     server.handler = answer
-    calls = [asyncio.create_task(transport.call("GET", "/job", seconds=60.0)) for _ in range(AT_ONCE)]
-    await eventually("all turns are taken", lambda: len(asked) == AT_ONCE)
+    calls = [asyncio.create_task(transport.call("GET", "/job", seconds=60.0)) for _ in range(MAX_CONCURRENT_REQUESTS)]
+    await eventually("all turns are taken", lambda: len(asked) == MAX_CONCURRENT_REQUESTS)
     late = asyncio.create_task(transport.call("DELETE", "/pod", allow=refuse))
     await asyncio.sleep(0)
     assert not late.done()
@@ -124,14 +124,16 @@ async def test_calls_of_many_jobs_wait_for_their_turn_and_the_lease_does_not(ser
         nonlocal under_way
         if request.path != "/lease":
             under_way += 1
-            assert under_way <= AT_ONCE
+            assert under_way <= MAX_CONCURRENT_REQUESTS
             await let_go.wait()
             under_way -= 1
         return web.Response(body=b"well")
 
     server.handler = answer
-    calls = [asyncio.create_task(transport.call("PATCH", "/job", seconds=60.0)) for _ in range(3 * AT_ONCE)]
-    await eventually("as many as may are under way", lambda: under_way == AT_ONCE)
+    calls = [
+        asyncio.create_task(transport.call("PATCH", "/job", seconds=60.0)) for _ in range(3 * MAX_CONCURRENT_REQUESTS)
+    ]
+    await eventually("as many as may are under way", lambda: under_way == MAX_CONCURRENT_REQUESTS)
     assert await transport.call("PUT", "/lease", seconds=60.0, waits=False) == b"well"
     let_go.set()
     assert await asyncio.gather(*calls) == [b"well"] * len(calls)
@@ -162,7 +164,7 @@ async def test_refusals(served: tuple[Served, Transport], status: int, reason: s
     server.handler = answer
     with pytest.raises(KubeError) as refused:
         await transport.call("POST", "/api/v1/pods")
-    assert type(refused.value) is kind and refused.value.words == "because"
+    assert type(refused.value) is kind and refused.value.server_message == "because"
     assert "POST /api/v1/pods" in str(refused.value) and str(status) in str(refused.value)
     if isinstance(refused.value, Unavailable):
         assert refused.value.retry_after == 7
@@ -220,8 +222,8 @@ async def test_a_silent_stream_is_given_up(served: tuple[Served, Transport]) -> 
         return await never(request)
 
     server.handler = answer
-    with pytest.raises(Silent):
-        async with aclosing(transport.lines("/x", [], silence_seconds=0.2)) as stream:
+    with pytest.raises(WatchTimeout):
+        async with aclosing(transport.lines("/x", [], idle_timeout_seconds=0.2)) as stream:
             async for _ in stream:
                 pass
 
@@ -243,5 +245,5 @@ async def never(_: web.BaseRequest) -> web.StreamResponse:
 
 
 async def lines(transport: Transport) -> list[bytes]:
-    async with aclosing(transport.lines("/x", [], silence_seconds=5.0)) as stream:
+    async with aclosing(transport.lines("/x", [], idle_timeout_seconds=5.0)) as stream:
         return [line async for line in stream]

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from ciuic_operator.core.errors import Gone, Silent, Unavailable
+from ciuic_operator.core.errors import Gone, Unavailable, WatchTimeout
 from ciuic_operator.kube.client import ListMeta, Page
 from ciuic_operator.kube.informer import Store, Watch
-from ciuic_operator.kube.objects import PodRecord, pod_record
+from ciuic_operator.kube.objects import PodRecord, parse_pod
 from tests.support.waiting import eventually
 
 Change = tuple[str | None, str | None]
@@ -62,50 +62,52 @@ class Log:
 
     @property
     def names(self) -> set[str]:
-        return {record.pod.name for record in self.store.by("owner", "job-uid")}
+        return {record.pod.name for record in self.store.by_index("owner", "job-uid")}
 
 
 def record(name: str, version: int, phase: str = "Pending") -> PodRecord:
-    return pod_record(msgspec.json.encode(body(name, version, phase)))
+    return parse_pod(msgspec.json.encode(body(name, version, phase)))
 
 
 class TestStore:
     def test_keys_follow_an_object(self) -> None:
         log = Log()
         pod = body("a", 1)
-        log.store.seen(pod_record(msgspec.json.encode(pod)))
+        log.store.update_from_watch(parse_pod(msgspec.json.encode(pod)))
         pod = body("a", 2) | {"spec": {"nodeName": "n1"}}
-        log.store.seen(pod_record(msgspec.json.encode(pod)))
-        assert not log.store.by("node", None) and len(log.store.by("node", "n1")) == 1
-        log.store.gone("uid-a", 3)
-        assert not log.store.by("node", "n1") and not log.store.by("owner", "job-uid") and len(log.store) == 0
+        log.store.update_from_watch(parse_pod(msgspec.json.encode(pod)))
+        assert not log.store.by_index("node", None) and len(log.store.by_index("node", "n1")) == 1
+        log.store.remove("uid-a", 3)
+        assert (
+            not log.store.by_index("node", "n1") and not log.store.by_index("owner", "job-uid") and len(log.store) == 0
+        )
 
     def test_what_was_created_is_there_before_the_watch_has_shown_it(self) -> None:
         log = Log()
         log.store.advance(10)
-        log.store.learn(record("a", 11))
+        log.store.update_from_response(record("a", 11))
         assert log.names == {"a"}
-        log.store.seen(record("a", 11))
+        log.store.update_from_watch(record("a", 11))
         assert log.changes == [(None, "Pending")], "the watch's copy of the same version is no change"
 
     def test_an_answer_that_comes_late_does_not_bring_back_what_was_deleted(self) -> None:
         log = Log()
-        log.store.seen(record("a", 11))
-        log.store.gone("uid-a", 12)
-        log.store.learn(record("a", 11))
+        log.store.update_from_watch(record("a", 11))
+        log.store.remove("uid-a", 12)
+        log.store.update_from_response(record("a", 11))
         assert log.names == set()
 
     def test_an_older_version_never_replaces_a_newer_one(self) -> None:
         log = Log()
-        log.store.learn(record("a", 20, "Running"))
-        log.store.seen(record("a", 15, "Pending"))
-        (pod,) = log.store.by("owner", "job-uid")
+        log.store.update_from_response(record("a", 20, "Running"))
+        log.store.update_from_watch(record("a", 15, "Pending"))
+        (pod,) = log.store.by_index("owner", "job-uid")
         assert pod.pod.phase == "Running"
 
     def test_a_list_deletes_what_it_lacks_but_not_what_is_younger(self) -> None:
         log = Log()
-        log.store.seen(record("old", 5))
-        log.store.learn(record("young", 30))
+        log.store.update_from_watch(record("old", 5))
+        log.store.update_from_response(record("young", 30))
         log.store.replace([record("listed", 8)], version=20)
         assert log.names == {"listed", "young"} and ("Pending", None) in log.changes
 
@@ -153,7 +155,7 @@ def watching(
     watch = Watch(
         "pods",
         log.store,
-        pod_record,
+        parse_pod,
         server.pages,
         server.stream,
         backoff_seconds=backoff_seconds,
@@ -255,7 +257,7 @@ async def test_an_open_but_silent_stream_is_no_progress() -> None:
 async def test_in_a_quiet_cluster_silence_is_no_failure(caplog: pytest.LogCaptureFixture) -> None:
     server, log = Server(), Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 3), version=5)]
-    server.streams = [[70.0, Silent("nothing came for 70 s")]]
+    server.streams = [[70.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
         await played(server)
         assert watch.age() == 0 and not caplog.messages, "the list says that nothing was missed"
@@ -264,7 +266,7 @@ async def test_in_a_quiet_cluster_silence_is_no_failure(caplog: pytest.LogCaptur
 async def test_a_stream_that_keeps_changes_to_itself_grows_old(caplog: pytest.LogCaptureFixture) -> None:
     server, log = Server(), Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 9, "Running"), version=9), page(version=12)]
-    server.streams = [[70.0, Silent("nothing came for 70 s")], [140.0, Silent("nothing came for 70 s")]]
+    server.streams = [[70.0, WatchTimeout("nothing came for 70 s")], [140.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
         await played(server)
         assert watch.age() == 140
@@ -282,7 +284,7 @@ async def test_bookmarks_are_progress() -> None:
         while True:
             yield await lines.get()
 
-    watch = Watch("pods", log.store, pod_record, server.pages, stream, clock=lambda: now[0])
+    watch = Watch("pods", log.store, parse_pod, server.pages, stream, clock=lambda: now[0])
     task = asyncio.create_task(watch.run())
     async with asyncio.timeout(10):
         await watch.synced.wait()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_operator.diagnosis.stragglers import SLOW
+from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
 from ciuic_trainer.ipc.progress import ProgressReader
 from ciuic_trainer.train.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
@@ -58,7 +58,7 @@ def test_its_own_work_takes_longer_and_that_of_its_peer_does_not(
         before = work_seconds(attempt)
         assert min(before) > 0
         with slowed(attempt, 1):
-            until(lambda: is_slower(attempt, 1.5 * SLOW))
+            until(lambda: is_slower(attempt, 1.5 * DETECTION_RATIO))
         print(f"seconds of own work: {before} before, {work_seconds(attempt)} with rank 1 slowed")
 
 
@@ -76,4 +76,4 @@ def is_slower(attempt: Attempt, times: float) -> bool:
 def test_chaos_holds_a_rank_up_in_its_own_work(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {WINDOW_STEPS: "slow"}))
-        until(lambda: is_slower(attempt, 2 * SLOW))
+        until(lambda: is_slower(attempt, 2 * DETECTION_RATIO))

@@ -14,13 +14,13 @@ from unittest.mock import patch
 from ciuic_api.status.job import JobStatus
 from ciuic_operator import __main__ as entry_point
 from ciuic_operator import app
-from ciuic_operator.controller.execute import Execute
+from ciuic_operator.controller.execute import Executor
 from ciuic_operator.core.model import Job, Plan, World
 
 CRASH_EXIT_CODE = 86
 
 
-class CrashingExecute(Execute):
+class CrashingExecute(Executor):
     async def __call__(self, world: World, version: str, plan: Plan) -> float:
         recheck_seconds = await super().__call__(world, version, plan)
         crash_if_due("after-act", world.job.status, plan.status)
@@ -38,5 +38,5 @@ def crash_if_due(current_point: str, before: JobStatus, after: JobStatus) -> Non
 
 
 if __name__ == "__main__":
-    with patch.object(app, Execute.__name__, CrashingExecute):
+    with patch.object(app, Executor.__name__, CrashingExecute):
         sys.exit(entry_point.main())

@@ -11,7 +11,15 @@ from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core import goodput as accounts
-from ciuic_operator.core.goodput import CELL, HOUR, ettr, ettr_last_hour, opened, rolled_back, stepped
+from ciuic_operator.core.goodput import (
+    BUCKET_MILLISECONDS,
+    HOUR_MILLISECONDS,
+    compute_ettr,
+    compute_ettr_last_hour,
+    record_restore,
+    record_step,
+    start_accounting,
+)
 from ciuic_operator.core.model import Plan, Pod
 from tests.support.builders import (
     NOW,
@@ -50,7 +58,7 @@ class Job:
     ) -> Plan:
         of = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend})
         seen = world(of, pods, dict(enumerate(reports)))
-        agents = {uid: replace(agent, heard_seconds_ago=heard_seconds_ago) for uid, agent in seen.agents.items()}
+        agents = {uid: replace(agent, heartbeat_age_seconds=heard_seconds_ago) for uid, agent in seen.agents.items()}
         plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds), agents=agents))
         # As the API server gives it back: everything there is must live through JSON.
         self.status = JobStatus.model_validate(plan.status.to_json())
@@ -237,7 +245,7 @@ def test_an_operator_that_was_away() -> None:
     one.trains(700, 69)
     assert one.status.ettr == "0.971"  # 680 of 700 s
     one.fails(1000, 79, ago=200.0)
-    assert one.entry().failed_at == accounts.moment(NOW + timedelta(seconds=800))
+    assert one.entry().failed_at == accounts.format_timestamp(NOW + timedelta(seconds=800))
     assert one.entry().stages == Stages(detect=200_000, decide=0)
     assert one.status.goodput is not None and one.status.goodput.marks[-1] == ProgressMark(
         step=79, elapsed_milliseconds=800_000, productive_milliseconds=780_000
@@ -328,19 +336,19 @@ def test_the_status_of_a_job_that_failed_much_stays_small() -> None:
 
 def steady(until: int, every: int = 10 * SECOND) -> Goodput:
     """Steps of equal length without any loss."""
-    one = stepped(opened(NOW, 0), 1, 0, NOW)
+    one = record_step(start_accounting(NOW, 0), 1, 0, NOW)
     for number in range(1, until // every + 1):
-        one = stepped(one, 1, number, NOW + timedelta(milliseconds=number * every))
+        one = record_step(one, 1, number, NOW + timedelta(milliseconds=number * every))
     return one
 
 
 def test_marks_are_few_and_the_last_hour_is_among_them() -> None:
-    one = steady(10 * HOUR)
+    one = steady(10 * HOUR_MILLISECONDS)
     assert len(one.marks) <= 20 and one.marks[0] == ProgressMark(
         step=0, elapsed_milliseconds=0, productive_milliseconds=0
     )
     assert all(
-        later.elapsed_milliseconds - earlier.elapsed_milliseconds <= CELL
+        later.elapsed_milliseconds - earlier.elapsed_milliseconds <= BUCKET_MILLISECONDS
         for earlier, later in zip(one.marks[2:], one.marks[3:], strict=False)
     )
 
@@ -348,26 +356,29 @@ def test_marks_are_few_and_the_last_hour_is_among_them() -> None:
 @pytest.mark.parametrize("back", [1, 2, 30, 359, 720, 3000])
 def test_a_roll_back_finds_the_moment_of_its_step(back: int) -> None:
     """Of steady steps to the step, however few marks are left."""
-    one = steady(10 * HOUR)
+    one = steady(10 * HOUR_MILLISECONDS)
     tip = one.marks[-1]
     assert (
-        rolled_back(one, tip.step - back).marks[-1].productive_milliseconds
+        record_restore(one, tip.step - back).marks[-1].productive_milliseconds
         == tip.productive_milliseconds - 10 * SECOND * back
     )
 
 
 def test_the_last_hour_forgets_what_came_before() -> None:
-    one = steady(HOUR)
-    one = stepped(one, 2, 361, NOW + timedelta(hours=2))  # an hour of recovery
-    assert (ettr(one, 2 * HOUR), ettr_last_hour(one, 2 * HOUR)) == ("0.498", "0.000")
+    one = steady(HOUR_MILLISECONDS)
+    one = record_step(one, 2, 361, NOW + timedelta(hours=2))  # an hour of recovery
+    assert (compute_ettr(one, 2 * HOUR_MILLISECONDS), compute_ettr_last_hour(one, 2 * HOUR_MILLISECONDS)) == (
+        "0.498",
+        "0.000",
+    )
     for number in range(1, 361):
-        one = stepped(one, 2, 361 + number, NOW + timedelta(hours=2, seconds=10 * number))
-    assert ettr_last_hour(one, 3 * HOUR) == "1.000"
+        one = record_step(one, 2, 361 + number, NOW + timedelta(hours=2, seconds=10 * number))
+    assert compute_ettr_last_hour(one, 3 * HOUR_MILLISECONDS) == "1.000"
 
 
 def test_a_clock_that_goes_back_takes_nothing_away() -> None:
-    one = steady(HOUR)
-    later = stepped(one, 1, 1000, NOW)
+    one = steady(HOUR_MILLISECONDS)
+    later = record_step(one, 1, 1000, NOW)
     assert later.marks[-1] == replace_mark(one.marks[-1], step=1000)
 
 
@@ -376,10 +387,10 @@ def replace_mark(mark: ProgressMark, step: int) -> ProgressMark:
 
 
 def test_a_lineage_that_came_from_another_job_is_not_its_account() -> None:
-    one = opened(NOW, 500)
-    one = stepped(one, 1, 501, NOW + timedelta(seconds=10))
-    back = rolled_back(one, 400)
-    assert (accounts.lost_steps(one, 400), back.marks[-1]) == (
+    one = start_accounting(NOW, 500)
+    one = record_step(one, 1, 501, NOW + timedelta(seconds=10))
+    back = record_restore(one, 400)
+    assert (accounts.count_lost_steps(one, 400), back.marks[-1]) == (
         101,
         ProgressMark(step=400, elapsed_milliseconds=10_000, productive_milliseconds=0),
     )

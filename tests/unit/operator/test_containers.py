@@ -133,7 +133,7 @@ def test_a_node_on_which_pods_do_not_start_is_left_once(refuses: bool) -> None:
     def seen(persisted: JobStatus, node: str) -> Plan:
         stuck = pod(1, 2, node=node, **fields)
         held_up = {} if refuses else {stuck.uid: "FailedCreatePodSandBox: calico: unauthorized"}
-        of = world(job(persisted), (pod(0), stuck), {0: quiet(0, 2)}, nodes=nodes, held_up=held_up)
+        of = world(job(persisted), (pod(0), stuck), {0: quiet(0, 2)}, nodes=nodes, startup_warnings=held_up)
         return planner.plan(replace(of, free_nodes={"other": nodes["other"]}))
 
     left = seen(waits, "bad")

@@ -4,7 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.wire.messages import Collective, Stack
-from ciuic_operator.diagnosis.hang_attribution import BROUGHT, MEETING, named, wait_for_storage
+from ciuic_operator.diagnosis.hang_attribution import (
+    DOWNLOAD_MODULE,
+    RENDEZVOUS_FRAME,
+    find_ranks_waiting_for_storage,
+    find_suspect,
+)
 from tests.support import ROOT
 from tests.support.recorded_hangs import FOLDER, recorded
 
@@ -40,11 +45,11 @@ NOT_IN = "it is not in the collective that the others wait in: "
 )
 def test_recorded_hangs_of_gloo(how: str, by_records: str, by_stacks: str) -> None:
     hang = recorded(f"gloo-{how}")
-    found = named(hang.stacks, hang.places)
-    assert found is not None and (found.rank, found.why[: len(by_records)]) == (1, by_records)
-    alone = named([replace(stack, collectives=()) for stack in hang.stacks], hang.places)
-    assert alone is not None and (alone.rank, alone.why[: len(by_stacks)]) == (1, by_stacks)
-    unread = named([replace(stack, frames=()) for stack in hang.stacks], hang.places)
+    found = find_suspect(hang.stacks, hang.places)
+    assert found is not None and (found.rank, found.explanation[: len(by_records)]) == (1, by_records)
+    alone = find_suspect([replace(stack, collectives=()) for stack in hang.stacks], hang.places)
+    assert alone is not None and (alone.rank, alone.explanation[: len(by_stacks)]) == (1, by_stacks)
+    unread = find_suspect([replace(stack, frames=()) for stack in hang.stacks], hang.places)
     assert unread is None if how == "gil" else unread is not None and unread.rank == 1
 
 
@@ -65,12 +70,12 @@ def test_recorded_hangs_of_gloo(how: str, by_records: str, by_stacks: str) -> No
 def test_recorded_hangs_of_nccl(how: str, why: str) -> None:
     """Ranks wait where they want a result: only the records say for whom."""
     hang = recorded(f"nccl-{how}")
-    found = named(hang.stacks, hang.places)
-    assert found is not None and (found.rank, found.why[: len(why)]) == (1, why)
+    found = find_suspect(hang.stacks, hang.places)
+    assert found is not None and (found.rank, found.explanation[: len(why)]) == (1, why)
 
 
 def test_who_does_not_come_to_the_first_meeting_is_named() -> None:
-    file, function = MEETING
+    file, function = RENDEZVOUS_FRAME
     assert f"def {function}(" in (ROOT / "trainer_image" / file).read_text()
     stacks = [
         Stack(rank=number, frames=(f"{file}:135 {function}", "ciuic_trainer/train/trainer.py:83 train"))
@@ -83,8 +88,8 @@ def test_who_does_not_come_to_the_first_meeting_is_named() -> None:
             frames=("ciuic_trainer/train/base/device.py:110 open_device", "ciuic_trainer/train/trainer.py:80 train"),
         ),
     )
-    found = named(stacks, dict.fromkeys(range(3), (0, 0)))
-    assert found is not None and (found.rank, found.why[: len(NOT_IN)]) == (1, NOT_IN)
+    found = find_suspect(stacks, dict.fromkeys(range(3), (0, 0)))
+    assert found is not None and (found.rank, found.explanation[: len(NOT_IN)]) == (1, NOT_IN)
 
 
 def test_all_that_is_recorded_is_judged() -> None:
@@ -168,8 +173,8 @@ def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
     ],
 )
 def test_what_torch_recorded(stacks: tuple[Stack, ...], culprit: int | None, why: str) -> None:
-    found = named(stacks, {})
-    assert found is not None and found.rank == culprit and found.why.startswith(why)
+    found = find_suspect(stacks, {})
+    assert found is not None and found.rank == culprit and found.explanation.startswith(why)
 
 
 @pytest.mark.parametrize(
@@ -203,30 +208,30 @@ def test_what_torch_recorded(stacks: tuple[Stack, ...], culprit: int | None, why
     ],
 )
 def test_calls_are_made_ahead_for_gpus(story: str, stacks: tuple[Stack, ...], culprit: int | None) -> None:
-    found = named(stacks, {})
+    found = find_suspect(stacks, {})
     assert (found.rank if found is not None else None) == culprit, story
 
 
 def test_others_may_wait_on_their_gpus_for_who_reads() -> None:
-    reads = rank(1, call(26, group="nccl2:0"), at=f"{BROUGHT}:30 wait")
-    assert wait_for_storage([gpu(0, 27), reads, gpu(2, 27)]) == [1]
-    assert wait_for_storage([gpu(0, 27), reads, rank(2, at="team/train.py:3 crunch")]) == []
+    reads = rank(1, call(26, group="nccl2:0"), at=f"{DOWNLOAD_MODULE}:30 wait")
+    assert find_ranks_waiting_for_storage([gpu(0, 27), reads, gpu(2, 27)]) == [1]
+    assert find_ranks_waiting_for_storage([gpu(0, 27), reads, rank(2, at="team/train.py:3 crunch")]) == []
 
 
 def test_a_call_that_all_have_made_says_nothing() -> None:
     """It may never be told to be over. What somebody lacks beside it counts, else where they stand."""
     waits, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 crunch"
-    lacks = named((rank(0, call(2), call(8), at=waits), rank(1, call(2), call(7, over=True), at=waits)), {})
-    assert lacks is not None and (lacks.rank, lacks.why[:31]) == (1, "it has not reached all_gather 8")
-    elsewhere = named((rank(0, call(8), at=waits), rank(1, call(8), at=loops)), {})
-    assert elsewhere is not None and (elsewhere.rank, elsewhere.place) == (1, "team/train.py crunch")
+    lacks = find_suspect((rank(0, call(2), call(8), at=waits), rank(1, call(2), call(7, over=True), at=waits)), {})
+    assert lacks is not None and (lacks.rank, lacks.explanation[:31]) == (1, "it has not reached all_gather 8")
+    elsewhere = find_suspect((rank(0, call(8), at=waits), rank(1, call(8), at=loops)), {})
+    assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py crunch")
 
 
 def test_who_has_called_less_behind_a_call_that_all_wait_in_is_well() -> None:
     """On GPUs calls are queued: rank 0 prints the loss and waits for it, the others went on."""
     goes_on = (call(8), call(9, "all_reduce"), call(10))
     stacks = (rank(0, call(7, over=True), call(8)), *(rank(number, *goes_on) for number in (1, 2, 3)))
-    assert named(stacks, {}) is None
+    assert find_suspect(stacks, {}) is None
 
 
 def test_who_is_missed_because_its_own_group_does_not_end_is_well() -> None:
@@ -234,13 +239,13 @@ def test_who_is_missed_because_its_own_group_does_not_end_is_well() -> None:
     waits = "torch/distributed/distributed_c10d.py:7 all_reduce"
     held = [rank(number, call(4, group="gloo:1"), call(3, over=True), at=waits) for number in (0, 3)]
     others = [rank(number, call(4, group="2", over=True), call(4), at=waits) for number in (1, 2)]
-    assert named((*held, *others), {0: (5, 0), 1: (5, 1), 2: (5, 1), 3: (5, 0)}) is None
+    assert find_suspect((*held, *others), {0: (5, 0), 1: (5, 1), 2: (5, 1), 3: (5, 0)}) is None
 
 
 def test_who_is_in_a_call_that_the_others_have_left_holds_them_up() -> None:
     """They tell of what they wait in and of the newest calls, not that it is over."""
     stuck = rank(0, call(6, over=True), call(7, over=True), call(8))
-    found = named((stuck, *(rank(number, call(9), call(10)) for number in (1, 2, 3))), {})
+    found = find_suspect((stuck, *(rank(number, call(9), call(10)) for number in (1, 2, 3))), {})
     assert found is not None and found.rank == 0
 
 
@@ -250,8 +255,8 @@ def test_of_two_in_different_groups_stacks_decide() -> None:
         rank(0, call(8), call(2, group="gloo:1", over=True), at=waits),
         rank(1, call(7, over=True), call(3, group="gloo:1"), at=waits),
     )
-    behind = named(stacks, {0: (5, 1), 1: (5, 0)})
-    assert behind is not None and (behind.rank, behind.why[:20]) == (1, "it is behind the oth")
+    behind = find_suspect(stacks, {0: (5, 1), 1: (5, 0)})
+    assert behind is not None and (behind.rank, behind.explanation[:20]) == (1, "it is behind the oth")
 
 
 def test_of_two_that_disagree_the_one_behind_is_named() -> None:
@@ -260,18 +265,18 @@ def test_of_two_that_disagree_the_one_behind_is_named() -> None:
         rank(0, call(8), at=waits.format(1, "all_gather")),
         rank(1, call(8, "barrier"), at=waits.format(2, "barrier")),
     )
-    behind = named(stacks, {0: (5, 1), 1: (5, 0)})
+    behind = find_suspect(stacks, {0: (5, 1), 1: (5, 0)})
     assert behind is not None and behind.rank == 1
-    assert named(stacks, {}) is None
+    assert find_suspect(stacks, {}) is None
 
 
 def test_who_can_not_be_read() -> None:
     """Where the kernel holds a process its memory may be out of reach; what is no Python is nothing against it."""
     waits = Stack(rank=0, process_state="S", frames=("torch/distributed/distributed_c10d.py:7 wait",))
-    held = named((waits, Stack(rank=1, process_state="D")), {})
-    assert held is not None and (held.rank, held.place) == (1, "kernel")
-    assert named((waits, Stack(rank=1, process_state="S")), {}) is None
+    held = find_suspect((waits, Stack(rank=1, process_state="D")), {})
+    assert held is not None and (held.rank, held.location) == (1, "kernel")
+    assert find_suspect((waits, Stack(rank=1, process_state="S")), {}) is None
 
 
 def test_where_ranks_wait_for_files_is_a_file_of_the_trainer() -> None:
-    assert "def wait(" in (ROOT / "trainer_image" / BROUGHT).read_text()
+    assert "def wait(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from ciuic_api.wire.messages import Collective, Stack
-from ciuic_operator.diagnosis.hang_attribution import named
+from ciuic_operator.diagnosis.hang_attribution import find_suspect
 from ciuic_trainer.ipc.flight_recorder import select_for_report
 
 RANKS, SEEDS = 4, 25
@@ -100,7 +100,7 @@ def test_no_innocent_rank_is_named(layout: str, cause: str, mostly: str | None) 
     said: Counter[str] = Counter()
     for seed in range(SEEDS):
         guilty, stacks = hang(seed, LAYOUTS[layout], cause)
-        found = named(stacks, {})
+        found = find_suspect(stacks, {})
         rank = found.rank if found is not None else None
         assert rank in (None, guilty), (seed, found, stacks)
         said["nobody" if rank is None else "guilty"] += 1

@@ -13,7 +13,7 @@ from ciuic_api.wire.messages import Diagnostics, GpuFault, RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import Job, Node, Plan
-from ciuic_operator.core.phase_timeouts import pace_key
+from ciuic_operator.core.phase_timeouts import hash_timing_fields
 from ciuic_operator.core.status import timestamp
 from ciuic_operator.diagnosis import gpu_faults
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS
@@ -37,7 +37,8 @@ from tests.support.builders import (
 UNCONTAINED = GpuFault(gpu=3, xid=95)
 ILLEGAL_ACCESS = GpuFault(gpu=3, xid=31)
 QUICK = status(
-    phase_durations=(PhaseDuration(phase=Phase.STEP, p99_milliseconds=500),), phase_durations_hash=pace_key(job().spec)
+    phase_durations=(PhaseDuration(phase=Phase.STEP, p99_milliseconds=500),),
+    phase_durations_hash=hash_timing_fields(job().spec),
 )
 """Of a job that never stood still for long: 30 s are its limit."""
 FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
@@ -72,12 +73,14 @@ def told(plan: Plan) -> str:
 @pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
 def test_after_what_the_catalogue_wants_a_reset_or_a_reboot_for_no_process_can_use_the_gpu(xid: int) -> None:
     report = trains(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
-    assert gpu_faults.broken(report).startswith("GPU 3 is broken: ") and f"(XID {xid}); " in gpu_faults.broken(report)
+    assert gpu_faults.describe_failed_gpu(report).startswith(
+        "GPU 3 is broken: "
+    ) and f"(XID {xid}); " in gpu_faults.describe_failed_gpu(report)
 
 
 @pytest.mark.parametrize("xid", [8, 13, 31, 43, 45, 63, 68, 94])
 def test_after_others_a_new_process_can(xid: int) -> None:
-    assert gpu_faults.broken(trains(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
+    assert gpu_faults.describe_failed_gpu(trains(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,12 @@ from ciuic_api.names import SPARE
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire import agent_config
 from ciuic_operator.core.model import Job
-from ciuic_operator.pods.builder import Platform, memory_tier_bytes, memory_tier_problem, rank_pod
-from ciuic_operator.pods.template_merge import merged
+from ciuic_operator.pods.builder import Platform, build_rank_pod, find_memory_tier_error, memory_tier_bytes
+from ciuic_operator.pods.template_merge import merge_template
 from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"
-PLATFORM = Platform(hub_url="wss://hub.system.svc:8443/v1/agent", hub_ca_pem="CA", cluster="cluster-1")
+PLATFORM = Platform(server_url="wss://hub.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
 
 CASES: dict[str, dict[str, Any]] = {
     "tiny": {"checkpoint": {"path": "s3://ckpt/runs", "secretName": "s3", "s3": {"endpoint": "http://s3:7070"}}},
@@ -79,13 +79,13 @@ def readable(pod: dict[str, Any]) -> dict[str, Any]:
 )
 def test_a_part_of_a_gpu_is_asked_for_alone(limits: dict[str, Any] | None, gpus: object) -> None:
     containers = [{"name": "trainer", "resources": {"limits": limits}}]
-    pod = rank_pod(job(accelerator="nvidia", podTemplate={"spec": {"containers": containers}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(accelerator="nvidia", podTemplate={"spec": {"containers": containers}}), 0, 0, PLATFORM)
     assert pod["spec"]["containers"][0]["resources"]["limits"].get("nvidia.com/gpu") == gpus
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_golden(case: str) -> None:
-    pod = readable(rank_pod(job(**CASES[case]), 1, 7, PLATFORM))
+    pod = readable(build_rank_pod(job(**CASES[case]), 1, 7, PLATFORM))
     text = json.dumps(pod, indent=1, sort_keys=True) + "\n"
     path = GOLDEN / f"{case}.json"
     if os.environ.get("GOLDEN") == "write":
@@ -94,7 +94,7 @@ def test_golden(case: str) -> None:
 
 
 def test_a_spare_differs_in_its_name_and_keeps_apart_from_the_ranks() -> None:
-    spare, rank = rank_pod(job(), SPARE, 7, PLATFORM), rank_pod(job(), 1, 7, PLATFORM)
+    spare, rank = build_rank_pod(job(), SPARE, 7, PLATFORM), build_rank_pod(job(), 1, 7, PLATFORM)
     assert spare["metadata"]["name"] == "tiny-spare-7" and spare["metadata"]["labels"]["ciuic.io/slot"] == "spare"
     (term,) = spare["spec"].pop("affinity")["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     siblings = {"matchLabels": {"ciuic.io/job-uid": UID}}
@@ -103,7 +103,7 @@ def test_a_spare_differs_in_its_name_and_keeps_apart_from_the_ranks() -> None:
 
 
 def environment(**fields: Any) -> dict[str, Any]:
-    pod = rank_pod(job(**fields), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(**fields), 0, 0, PLATFORM)
     return {entry["name"]: entry for entry in pod["spec"]["containers"][0]["env"]}
 
 
@@ -113,7 +113,7 @@ def test_secret_backed_variables_are_marked_for_redaction() -> None:
     secret = {"secretRef": {"name": "tracker", "optional": True}}
     sources = [{"configMapRef": {"name": "settings"}}, {**secret, "prefix": "WANDB_"}]
     template = {"spec": {"containers": [{"name": "trainer", "env": env, "envFrom": sources}]}}
-    container = rank_pod(job(podTemplate=template), 0, 0, PLATFORM)["spec"]["containers"][0]
+    container = build_rank_pod(job(podTemplate=template), 0, 0, PLATFORM)["spec"]["containers"][0]
     marked = [entry for entry in container["env"] if entry["name"].startswith(agent_config.REDACT_ENV_PREFIX)]
     assert marked == [{"name": "CIUIC_REDACT_TOKEN", "valueFrom": reference}]
     assert container["envFrom"] == [*sources, {**secret, "prefix": "CIUIC_REDACT_1_"}]
@@ -132,19 +132,19 @@ def test_user_env_wins() -> None:
 
 def test_labels_of_the_protocol_win() -> None:
     template = {"metadata": {"labels": {"ciuic.io/slot": "9"}}}
-    assert rank_pod(job(podTemplate=template), 1, 7, PLATFORM)["metadata"]["labels"]["ciuic.io/slot"] == "1"
+    assert build_rank_pod(job(podTemplate=template), 1, 7, PLATFORM)["metadata"]["labels"]["ciuic.io/slot"] == "1"
 
 
 def test_memory_tier_is_added_to_the_limit() -> None:
-    pod = rank_pod(job(**CASES["refined"]), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(**CASES["refined"]), 0, 0, PLATFORM)
     limit = int(pod["spec"]["containers"][0]["resources"]["limits"]["memory"])
     assert limit == 2 * 1024**3 + memory_tier_bytes(job())
 
 
 def test_memory_tier_that_does_not_hold_two_shards() -> None:
-    assert memory_tier_problem(job()) is None
+    assert find_memory_tier_error(job()) is None
     small = job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})
-    assert "sizeLimit is 1 MiB" in (memory_tier_problem(small) or "")
+    assert "sizeLimit is 1 MiB" in (find_memory_tier_error(small) or "")
 
 
 def test_copies_for_a_neighbour_have_their_room() -> None:
@@ -153,15 +153,15 @@ def test_copies_for_a_neighbour_have_their_room() -> None:
 
     assert 3 * memory_tier_bytes(with_peers(2)) == 5 * memory_tier_bytes(job())
     assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "there is no neighbour"
-    assert memory_tier_problem(with_peers(2)) is None
+    assert find_memory_tier_error(with_peers(2)) is None
     three = with_peers(2, sizeLimit=str(memory_tier_bytes(job())))
-    said = memory_tier_problem(three) or ""
+    said = find_memory_tier_error(three) or ""
     assert "but 5 shards of each" in said and said.endswith("or set checkpoint.memory.peers to 0")
 
 
 def test_merging_leaves_both_sides_alone() -> None:
     base, over = {"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]}
-    assert merged(base, over) == {"a": {"b": 1, "c": 2}, "list": [2]}
+    assert merge_template(base, over) == {"a": {"b": 1, "c": 2}, "list": [2]}
     assert (base, over) == ({"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]})
 
 
@@ -170,14 +170,15 @@ def test_a_volume_of_ones_own_takes_the_place_of_ours() -> None:
     claim = {"name": "cache", "persistentVolumeClaim": {"claimName": "fast"}}
     template = {"spec": {"volumes": [claim, {"name": "shm", "emptyDir": {"sizeLimit": "2Gi"}}]}}
     volumes = {
-        one["name"]: one for one in rank_pod(job(podTemplate=template, cache={}), 0, 0, PLATFORM)["spec"]["volumes"]
+        one["name"]: one
+        for one in build_rank_pod(job(podTemplate=template, cache={}), 0, 0, PLATFORM)["spec"]["volumes"]
     }
     assert volumes["cache"] == claim and volumes["shm"]["emptyDir"] == {"medium": "Memory", "sizeLimit": "2Gi"}
 
 
 def test_on_the_nodes_network_the_operator_is_found_by_name() -> None:
     def policy(**spec: Any) -> str | None:
-        found: str | None = rank_pod(job(podTemplate={"spec": spec}), 0, 0, PLATFORM)["spec"].get("dnsPolicy")
+        found: str | None = build_rank_pod(job(podTemplate={"spec": spec}), 0, 0, PLATFORM)["spec"].get("dnsPolicy")
         return found
 
     assert policy(hostNetwork=True) == "ClusterFirstWithHostNet" and policy() is None
@@ -187,12 +188,14 @@ def test_on_the_nodes_network_the_operator_is_found_by_name() -> None:
 def test_capabilities_are_added() -> None:
     own = {"name": "trainer", "securityContext": {"capabilities": {"add": ["SYS_PTRACE"]}}}
     rdma = {"rdma": {"mode": "SharedDevice", "resourceName": "rdma/a"}}
-    pod = rank_pod(job(network=rdma, podTemplate={"spec": {"containers": [own]}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(network=rdma, podTemplate={"spec": {"containers": [own]}}), 0, 0, PLATFORM)
     assert pod["spec"]["containers"][0]["securityContext"]["capabilities"]["add"] == ["IPC_LOCK", "SYS_PTRACE"]
 
 
 def test_a_second_network_needs_no_rdma() -> None:
-    annotations = rank_pod(job(network={"rdma": {"networks": "macvlan"}}), 0, 0, PLATFORM)["metadata"]["annotations"]
+    annotations = build_rank_pod(job(network={"rdma": {"networks": "macvlan"}}), 0, 0, PLATFORM)["metadata"][
+        "annotations"
+    ]
     assert annotations["k8s.v1.cni.cncf.io/networks"] == "macvlan"
 
 
@@ -201,21 +204,21 @@ def test_what_the_server_has_to_refuse_reaches_it() -> None:
     mount: dict[str, object] = {"name": "data"}
     volume: dict[str, object] = {"emptyDir": {}}
     template = {"spec": {"volumes": [volume, "x"], "containers": [{"name": "trainer", "volumeMounts": [mount]}]}}
-    pod = rank_pod(job(podTemplate=template), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(podTemplate=template), 0, 0, PLATFORM)
     assert pod["spec"]["volumes"][-2:] == [volume, "x"]
     assert pod["spec"]["containers"][0]["volumeMounts"][-1] == mount
 
 
 def test_keys_that_are_left_empty_say_nothing() -> None:
     template = {"spec": {"nodeSelector": None, "containers": [{"name": "trainer", "resources": {"limits": None}}]}}
-    assert rank_pod(job(podTemplate=template), 0, 0, PLATFORM) == rank_pod(
+    assert build_rank_pod(job(podTemplate=template), 0, 0, PLATFORM) == build_rank_pod(
         job(podTemplate={"spec": {"containers": [{"name": "trainer"}]}}), 0, 0, PLATFORM
     )
 
 
 def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
     def terms(**fields: Any) -> list[dict[str, Any]]:
-        pod = rank_pod(replace(job(**fields), avoid_nodes=("node7", "node9")), 0, 0, PLATFORM)
+        pod = build_rank_pod(replace(job(**fields), avoid_nodes=("node7", "node9")), 0, 0, PLATFORM)
         required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         found: list[dict[str, Any]] = required["nodeSelectorTerms"]
         return found
@@ -227,9 +230,11 @@ def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": given}}
     template = {"spec": {"affinity": affinity}}
     assert terms(podTemplate=template) == [{"matchExpressions": zone, "matchFields": off} for zone in zones]
-    assert "affinity" not in rank_pod(job(), 0, 0, PLATFORM)["spec"]
+    assert "affinity" not in build_rank_pod(job(), 0, 0, PLATFORM)["spec"]
     stray = {"metadata": {"annotations": {"ciuic.io/avoid-nodes": "node7"}}}
-    assert "ciuic.io/avoid-nodes" not in rank_pod(job(podTemplate=stray), 0, 0, PLATFORM)["metadata"]["annotations"]
+    assert (
+        "ciuic.io/avoid-nodes" not in build_rank_pod(job(podTemplate=stray), 0, 0, PLATFORM)["metadata"]["annotations"]
+    )
 
 
 def test_nodes_with_failures_are_kept_off_and_later_the_last_choice() -> None:
@@ -241,7 +246,7 @@ def test_nodes_with_failures_are_kept_off_and_later_the_last_choice() -> None:
             until="2026-12-01T12:00:00Z",
             required=required,
         )
-        body = rank_pod(
+        body = build_rank_pod(
             replace(job(status(excluded_nodes=(failed,)), **fields), avoid_nodes=("node7",)), 0, 0, PLATFORM
         )
         found: dict[str, Any] = body["spec"]["affinity"]["nodeAffinity"]
@@ -265,7 +270,7 @@ def test_only_the_chart_allows_chaos() -> None:
     template = {"metadata": {"annotations": {"ciuic.io/chaos": "allowed"}}}
 
     def allowed(platform: Platform) -> tuple[Any, bool]:
-        pod = rank_pod(job(podTemplate=template), 0, 0, platform)
+        pod = build_rank_pod(job(podTemplate=template), 0, 0, platform)
         (trainer,) = pod["spec"]["containers"]
         (config,) = [one["value"] for one in trainer["env"] if one["name"] == agent_config.ENV]
         return pod["metadata"]["annotations"].get("ciuic.io/chaos"), agent_config.decode(config).chaos
@@ -275,7 +280,9 @@ def test_only_the_chart_allows_chaos() -> None:
 
 
 def test_a_deepspeed_configuration_is_read_by_the_kubelet_alone() -> None:
-    pod = rank_pod(job(training={"steps": 5, "deepspeedConfigMap": {"name": "mine", "key": "a.json"}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(
+        job(training={"steps": 5, "deepspeedConfigMap": {"name": "mine", "key": "a.json"}}), 0, 0, PLATFORM
+    )
     source = {"configMap": {"name": "mine", "items": [{"key": "a.json", "path": "ds_config.json"}]}}
     assert {"name": "deepspeed", **source} in pod["spec"]["volumes"]
     mount = {"name": "deepspeed", "mountPath": "/etc/ciuic/deepspeed"}
@@ -296,7 +303,7 @@ NOT_READY, UNREACHABLE = "node.kubernetes.io/not-ready", "node.kubernetes.io/unr
     ],
 )
 def test_user_toleration_replaces_the_default(toleration: dict[str, Any], default_keys: list[str]) -> None:
-    pod = rank_pod(job(podTemplate={"spec": {"tolerations": [toleration]}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(podTemplate={"spec": {"tolerations": [toleration]}}), 0, 0, PLATFORM)
     *defaults, last = pod["spec"]["tolerations"]
     assert [default["key"] for default in defaults] == default_keys
     assert last == toleration
@@ -313,5 +320,5 @@ def test_user_toleration_replaces_the_default(toleration: dict[str, Any], defaul
 )
 def test_memory_tier_is_always_requested(resources: dict[str, Any], expected: dict[str, Any]) -> None:
     template = {"spec": {"containers": [{"name": "trainer", "resources": resources}]}}
-    pod = rank_pod(job(podTemplate=template, checkpoint={"memory": {"sizeLimit": "1k"}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(job(podTemplate=template, checkpoint={"memory": {"sizeLimit": "1k"}}), 0, 0, PLATFORM)
     assert pod["spec"]["containers"][0]["resources"] == expected

@@ -23,12 +23,12 @@ from ciuic_api.wire import messages
 from ciuic_cli.commands import submit
 from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
-from ciuic_operator.agent_server.server import relevant
+from ciuic_operator.agent_server.server import extract_triggers
 from ciuic_operator.alerts.formats import FORMATS
 from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.core.model import World
-from ciuic_operator.pods.builder import rank_pod
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse import body
 from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
@@ -85,7 +85,7 @@ def process_new_job(job_body: Json) -> None:
     job = parse(job_body).job
     reconcile_repeatedly(world(job))
     if not job.pod_error:
-        json.dumps(rank_pod(replace(job, avoid_nodes=("node7",)), names.SPARE, 0, PLATFORM), allow_nan=False)
+        json.dumps(build_rank_pod(replace(job, avoid_nodes=("node7",)), names.SPARE, 0, PLATFORM), allow_nan=False)
 
 
 @SETTINGS
@@ -115,7 +115,7 @@ def process_reports(current: World, edit: Callable[[int, messages.Report], objec
     for index, (pod_uid, agent) in enumerate(agents.items()):
         with suppress(msgspec.DecodeError):  # The hub closes the connection and keeps the previous report.
             agents[pod_uid] = replace(agent, report=messages.decode_report(messages.encode(edit(index, agent.report))))
-        relevant(agents[pod_uid].report)
+        extract_triggers(agents[pod_uid].report)
     reconcile_repeatedly(replace(current, agents=agents))
 
 

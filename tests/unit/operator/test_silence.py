@@ -13,7 +13,7 @@ from ciuic_api.wire.messages import Listener, LogObservation, PeerHealth, Tier, 
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeletePod, Node, World
 from ciuic_operator.core.status import timestamp
-from ciuic_operator.diagnosis.heartbeats import Cut, cut, lost_pods, ring
+from ciuic_operator.diagnosis.heartbeats import Partition, find_lost_pods, find_partition_for_stall, get_peer_slots
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, State, ended, job, pod, quiet, replace, restarting, spec, status, trains, world
 
@@ -26,12 +26,12 @@ def ring_of(nodes: int, silent: dict[int, float], missed: dict[int, float], of: 
     """`silent`: seconds since the operator heard a slot; `missed`: for how long each living neighbour has asked it in vain."""
     pods = tuple(pod(slot) for slot in range(nodes))
     reports = {
-        slot: trains(slot, peers=hears(*((other, missed.get(other, 0.0)) for other in ring(slot, nodes))))
+        slot: trains(slot, peers=hears(*((other, missed.get(other, 0.0)) for other in get_peer_slots(slot, nodes))))
         for slot in range(nodes)
     }
     seen = world(of or job(status(), nodes=nodes), pods, reports, **fields)
     agents = {
-        uid: replace(agent, connected=False, heard_seconds_ago=silent[slot])
+        uid: replace(agent, connected=False, heartbeat_age_seconds=silent[slot])
         for slot, uid in enumerate(seen.agents)
         if slot in silent
         for agent in (seen.agents[uid],)
@@ -64,7 +64,7 @@ CASES = (
     Case("two of four beside each other", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0}), (1, 2)),
     Case("its other neighbour lives, and has not told yet", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0})),
     Case("the middle one of three has no living neighbour", ring_of(6, THREE, THREE), (1, 3)),
-    Case("a fresh operator waits", ring_of(2, {1: 11.0}, {1: 11.0}, hub_started_seconds_ago=14.0)),
+    Case("a fresh operator waits", ring_of(2, {1: 11.0}, {1: 11.0}, server_uptime_seconds=14.0)),
     Case("without watchdog nothing is done", ring_of(2, {1: 60.0}, {1: 60.0}, of=job(status(), watchdog=False))),
     Case("nor with one that only tells", ring_of(2, {1: 60.0}, {1: 60.0}, of=TELLS)),
     Case("but where it acts on this alone", ring_of(2, {1: 60.0}, {1: 60.0}, of=REPLACES), (1,)),
@@ -73,7 +73,7 @@ CASES = (
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_lost(case: Case) -> None:
-    assert tuple(one.pod.slot for one in lost_pods(case.world)) == case.lost
+    assert tuple(one.pod.slot for one in find_lost_pods(case.world)) == case.lost
 
 
 @pytest.mark.parametrize(
@@ -83,61 +83,61 @@ def test_lost(case: Case) -> None:
         ("a question in vain", ring_of(3, {}, {1: 5.0}), None),
         ("since long before they stood still", ring_of(3, {}, {1: 500.0}), None),
         ("only of late", ring_of(3, {}, {1: 25.0}), None),
-        ("one is cut off", ring_of(3, {}, {1: 40.0}), Cut(slots=(0, 1), alone=1)),
-        ("two cannot tell who it is", ring_of(2, {}, {1: 40.0}), Cut(slots=(0, 1), alone=None)),
-        ("nor can all", ring_of(3, {}, {0: 40.0, 1: 40.0, 2: 40.0}), Cut(slots=(0, 1), alone=None)),
-        ("nor two of six", ring_of(6, {}, {1: 40.0, 2: 40.0}), Cut(slots=(0, 1), alone=None)),
+        ("one is cut off", ring_of(3, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=1)),
+        ("two cannot tell who it is", ring_of(2, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
+        ("nor can all", ring_of(3, {}, {0: 40.0, 1: 40.0, 2: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
+        ("nor two of six", ring_of(6, {}, {1: 40.0, 2: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
         ("whom the operator does not hear is another matter", ring_of(4, {1: 40.0}, {1: 40.0}), None),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_cut_off_from_each_other(why: str, of: World, found: Cut | None) -> None:
-    assert cut(of, since_seconds=40.0, limit_seconds=30.0) == found
+def test_cut_off_from_each_other(why: str, of: World, found: Partition | None) -> None:
+    assert find_partition_for_stall(of, since_seconds=40.0, timeout_seconds=30.0) == found
 
 
 def test_one_neighbour_that_hears_it_is_enough() -> None:
     of = ring_of(3, {1: 60.0}, {1: 60.0})
     hearing = trains(2, peers=hears((1, 0.0), (0, 0.0)))
     of = replace(of, agents={**of.agents, "pod-2-2": replace(of.agents["pod-2-2"], report=hearing)})
-    assert lost_pods(of) == ()
+    assert find_lost_pods(of) == ()
 
 
 def test_a_neighbour_that_does_not_know_where_it_is_does_not_miss_it() -> None:
     """A new pod, told by an operator that is new as well."""
     of = ring_of(3, {1: 60.0}, {1: 60.0})
-    assert lost_pods(of)
+    assert find_lost_pods(of)
     unknowing = replace(of.agents["pod-2-2"], report=trains(2))
-    assert lost_pods(replace(of, agents={**of.agents, "pod-2-2": unknowing})) == ()
+    assert find_lost_pods(replace(of, agents={**of.agents, "pod-2-2": unknowing})) == ()
 
 
 def test_when_a_whole_network_comes_back_nobody_is_lost() -> None:
     """Half of the pods have reported again, and have had no answer from the others yet."""
     of = ring_of(2, {1: 40.0}, {1: 40.0})
-    back = replace(of.agents["pod-0-0"], steady_seconds=9.0)
-    assert lost_pods(of) and lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
+    back = replace(of.agents["pod-0-0"], stable_seconds=9.0)
+    assert find_lost_pods(of) and find_lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
 
 
 def test_a_neighbour_that_was_cut_off_itself_does_not_know_yet() -> None:
     of = ring_of(6, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0})
-    back = replace(of.agents["pod-0-0"], steady_seconds=9.0)
-    assert lost_pods(of) and lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
+    back = replace(of.agents["pod-0-0"], stable_seconds=9.0)
+    assert find_lost_pods(of) and find_lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
 
 
 def test_an_operator_that_never_heard_it_believes_its_neighbours() -> None:
-    of = ring_of(2, {}, {1: 60.0}, hub_started_seconds_ago=16.0)
+    of = ring_of(2, {}, {1: 60.0}, server_uptime_seconds=16.0)
     deaf = replace(of, agents={"pod-0-0": of.agents["pod-0-0"]})
-    assert [one.pod.slot for one in lost_pods(deaf)] == [1]
+    assert [one.pod.slot for one in find_lost_pods(deaf)] == [1]
 
 
 def test_neighbours_that_missed_it_long_before_the_operator_started_do_not_know() -> None:
     """Kubernetes tells of a pod that has been gone for so long."""
-    of = ring_of(2, {}, {1: 5000.0}, hub_started_seconds_ago=16.0)
-    assert lost_pods(replace(of, agents={"pod-0-0": of.agents["pod-0-0"]})) == ()
+    of = ring_of(2, {}, {1: 5000.0}, server_uptime_seconds=16.0)
+    assert find_lost_pods(replace(of, agents={"pod-0-0": of.agents["pod-0-0"]})) == ()
 
 
 def test_a_container_that_waits_for_its_restart_is_not_lost() -> None:
     of = ring_of(2, {1: 60.0}, {1: 60.0})
-    assert lost_pods(replace(of, pods=(pod(0), pod(1, waiting_reason="CrashLoopBackOff")))) == ()
+    assert find_lost_pods(replace(of, pods=(pod(0), pod(1, waiting_reason="CrashLoopBackOff")))) == ()
 
 
 def test_a_container_that_has_just_started_is_not_lost() -> None:
@@ -145,7 +145,7 @@ def test_a_container_that_has_just_started_is_not_lost() -> None:
     of = ring_of(2, {1: 60.0}, {1: 60.0})
     for seconds, lost in ((0.5, []), (11.0, [1])):
         since = of.now - timedelta(seconds=seconds)
-        found = lost_pods(replace(of, pods=(pod(0), pod(1, restarts=2, running_since=since))))
+        found = find_lost_pods(replace(of, pods=(pod(0), pod(1, restarts=2, running_since=since))))
         assert [one.pod.slot for one in found] == lost
 
 
@@ -165,7 +165,7 @@ def test_a_line_that_a_peer_prints_for_a_lost_pod_ends_no_job() -> None:
     first = of.agents["pod-0-0"]
     agents = {**of.agents, "pod-0-0": replace(first, report=changed(first.report, log=(line,)))}
     assert planner.plan(replace(of, agents=agents)).status.state is State.RUNNING
-    heard = {uid: replace(agent, connected=True, heard_seconds_ago=0.1) for uid, agent in agents.items()}
+    heard = {uid: replace(agent, connected=True, heartbeat_age_seconds=0.1) for uid, agent in agents.items()}
     assert planner.plan(replace(of, agents=heard)).status.state is State.FAILED
 
 
@@ -213,7 +213,9 @@ def test_ranks_that_fail_beside_a_pod_that_fades_are_not_the_cause(
     fading = of.agents["pod-1-1"]
     plan = planner.plan(replace(of, agents={"pod-0-0": failed, "pod-1-1": fading}))
     assert (plan.status.attempt, plan.reason) == (attempt, reason)
-    well = replace(of, agents={"pod-0-0": failed, "pod-1-1": replace(fading, connected=True, heard_seconds_ago=0.1)})
+    well = replace(
+        of, agents={"pod-0-0": failed, "pod-1-1": replace(fading, connected=True, heartbeat_age_seconds=0.1)}
+    )
     assert planner.plan(well).reason is Reason.RANK_FAILED
     if reason is Reason.POD_LOST:
         assert plan.status.last_failure is not None and plan.status.last_failure.slot == 1
@@ -235,14 +237,14 @@ def test_pods_from_before_a_job_became_smaller_are_told_to_wait_alone(nodes: int
     pods = tuple(pod(slot) for slot in range(5))
     of = world(job(restarting(), nodes=nodes), pods, {slot: quiet(slot, 2) for slot in range(5)})
     told = planner.plan(of).directives
-    assert {one.slot for one in told["pod-0-0"].peers} == set(ring(0, nodes))
+    assert {one.slot for one in told["pod-0-0"].peers} == set(get_peer_slots(0, nodes))
     assert told["pod-4-4"].peers == ()
 
 
 def test_the_ring() -> None:
-    assert [ring(slot, 1) for slot in range(1)] == [()]
-    assert [ring(slot, 2) for slot in range(2)] == [(1,), (0,)]
-    assert [ring(slot, 4) for slot in range(4)] == [(1, 3), (2, 0), (3, 1), (0, 2)]
+    assert [get_peer_slots(slot, 1) for slot in range(1)] == [()]
+    assert [get_peer_slots(slot, 2) for slot in range(2)] == [(1,), (0,)]
+    assert [get_peer_slots(slot, 4) for slot in range(4)] == [(1, 3), (2, 0), (3, 1), (0, 2)]
 
 
 @pytest.mark.parametrize(

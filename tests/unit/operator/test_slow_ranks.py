@@ -10,7 +10,7 @@ from ciuic_api.wire.messages import RankState, Report
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import EmitEvent, Plan
-from ciuic_operator.diagnosis.stragglers import PERSISTS_SECONDS, SLOW, STILL_SLOW
+from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from tests.support.builders import NOW, PODS, JobStatus, job, status, trains, world
 
 
@@ -45,32 +45,32 @@ def test_it_is_told_when_it_has_lasted_and_once() -> None:
     story = Story()
     alike, slow = working(0, 0.10, 0.11), working(1, 0.10, 0.18, load=2.3)
     story.at(0, alike, slow)
-    story.at(PERSISTS_SECONDS - 1, alike, slow)
+    story.at(SUSTAINED_SECONDS - 1, alike, slow)
     assert story.told == ""
-    plan = story.at(PERSISTS_SECONDS, alike, slow)
+    plan = story.at(SUSTAINED_SECONDS, alike, slow)
     assert story.told.startswith(
         "rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long for its own work as the others, who wait for it;"
         " its node has 2.3 runnable processes for each CPU; nothing is restarted for it"
     )
     assert [action.reason for action in plan.actions if isinstance(action, EmitEvent)] == [Reason.SLOW_RANK]
-    assert story.at(PERSISTS_SECONDS + 60, alike, working(1, 0.10, 0.25)).actions == ()
-    story.at(PERSISTS_SECONDS + 61, alike, working(1, 0.10, 0.10))
+    assert story.at(SUSTAINED_SECONDS + 60, alike, working(1, 0.10, 0.25)).actions == ()
+    story.at(SUSTAINED_SECONDS + 61, alike, working(1, 0.10, 0.10))
     assert story.told == ""
 
 
-@pytest.mark.parametrize(("times", "stays"), [(STILL_SLOW + 0.01, True), (STILL_SLOW - 0.01, False)])
+@pytest.mark.parametrize(("times", "stays"), [(RECOVERY_RATIO + 0.01, True), (RECOVERY_RATIO - 0.01, False)])
 def test_it_is_over_when_it_is_nearly_as_quick(times: float, stays: bool) -> None:
     story = Story()
-    for seconds in (0, PERSISTS_SECONDS):
-        story.at(seconds, working(0, 1.0), working(1, SLOW + 0.01))
-    story.at(PERSISTS_SECONDS + 1, working(0, 1.0), working(1, times))
+    for seconds in (0, SUSTAINED_SECONDS):
+        story.at(seconds, working(0, 1.0), working(1, DETECTION_RATIO + 0.01))
+    story.at(SUSTAINED_SECONDS + 1, working(0, 1.0), working(1, times))
     assert bool(story.told) == stays
 
 
 def test_the_figure_of_one_that_lasts_follows_and_is_not_told_again() -> None:
     story, figures = Story(), []
     for seconds, times in enumerate((1.4, 1.4, 1.5, 6.0, 6.3, 2.0)):
-        plan = story.at(seconds * PERSISTS_SECONDS, working(0, 1.0), working(1, times))
+        plan = story.at(seconds * SUSTAINED_SECONDS, working(0, 1.0), working(1, times))
         assert story.status.slow_rank is not None
         figures.append(story.status.slow_rank.percent)
         assert bool(plan.actions) == (seconds == 1)
@@ -104,14 +104,14 @@ def test_now_one_and_now_another_is_nobody() -> None:
 
 def test_an_agent_that_is_not_heard_changes_nothing() -> None:
     story = Story()
-    for seconds in (0, PERSISTS_SECONDS):
+    for seconds in (0, SUSTAINED_SECONDS):
         story.at(seconds, working(0, 1.0), working(1, 2.0))
-    story.at(PERSISTS_SECONDS + 1, working(0, 1.0))
+    story.at(SUSTAINED_SECONDS + 1, working(0, 1.0))
     assert story.told
 
 
 def test_scripts_that_do_not_measure_it_have_no_slow_rank() -> None:
     story = Story()
-    for seconds in (0, PERSISTS_SECONDS):
+    for seconds in (0, SUSTAINED_SECONDS):
         story.at(seconds, trains(0), trains(1))
     assert story.status.slow_rank is None

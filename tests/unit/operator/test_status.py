@@ -13,7 +13,7 @@ from ciuic_api.status.job import MAX_QUARANTINED, Condition, Quarantined, Restar
 from ciuic_api.wire.messages import Diagnostics
 from ciuic_operator import planner
 from ciuic_operator.alerts.triggers import detect_alerts
-from ciuic_operator.core.status import changed
+from ciuic_operator.core.status import update_status
 from ciuic_operator.core.status_limits import fit_to_schema
 from tests.support.builders import (
     NOW,
@@ -64,7 +64,7 @@ def get_condition(of: JobStatus, kind: ConditionKind) -> Condition:
 
 @pytest.mark.parametrize("state", [State.RUNNING, State.COMPLETE])
 def test_spec_edit_changes_only_the_observed_generation_of_conditions(state: State) -> None:
-    before = changed(planner.plan(HEALTHY).status, state=state)
+    before = update_status(planner.plan(HEALTHY).status, state=state)
     edited = replace(HEALTHY, job=replace(job(before), generation=2), now=NOW + timedelta(seconds=5))
     expected = tuple(condition.model_copy(update={"observed_generation": 2}) for condition in before.conditions)
     assert planner.plan(edited).status.conditions == expected

@@ -11,11 +11,11 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import Tier
 from ciuic_operator.core.model import Agent, Plan, Pod, World
-from ciuic_operator.core.plan_builders import say, starting_state, waits
+from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import seconds_since
-from ciuic_operator.diagnosis.faults import unusable
-from ciuic_operator.diagnosis.gpu_faults import broken
-from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS
+from ciuic_operator.diagnosis.faults import describe_unusable_pod
+from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
+from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from ciuic_operator.pods.builder import GRACE_SECONDS
 
 from .selection import find_usable_snapshots, get_quarantined, merge_attempts
@@ -36,17 +36,18 @@ def find_unsaved_snapshot(world: World) -> CheckpointId | None:
 def find_terminating_agents(world: World) -> Mapping[int, Agent]:
     """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
     terminating = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.spec.nodes))
-    unreplaced = (pod for pod in terminating if world.newest[pod.slot] is pod and pod.uid in world.agents)
+    unreplaced = (pod for pod in terminating if world.newest_pods[pod.slot] is pod and pod.uid in world.agents)
     return {pod.slot: agent for pod in unreplaced if (agent := world.agents[pod.uid]).fresh}
 
 
 def find_uploadable_snapshot(world: World) -> CheckpointId | None:
     """Return the newest memory-only snapshot if every pod can upload its own shard. Peer replicas are never uploaded."""
-    newest, agents = find_unsaved_snapshot(world), {**find_terminating_agents(world), **world.heard}.values()
+    newest, agents = find_unsaved_snapshot(world), {**find_terminating_agents(world), **world.slot_agents}.values()
     if newest is None or len(agents) < world.job.spec.nodes:
         return None
     is_complete = all(
-        newest in agent.report.local_checkpoints and agent.heard_seconds_ago < UNREACHABLE_SECONDS for agent in agents
+        newest in agent.report.local_checkpoints and agent.heartbeat_age_seconds < UNREACHABLE_SECONDS
+        for agent in agents
     )
     return newest if is_complete else None
 
@@ -57,7 +58,11 @@ def select_snapshot_to_flush(world: World, status: JobStatus) -> CheckpointId | 
         return None
     if status.state is State.FAILED:
         # A resubmitted job resumes from this snapshot, so it must not come from a diverged model.
-        return find_uploadable_snapshot(world) if all(report.rollback is None for report in world.running) else None
+        return (
+            find_uploadable_snapshot(world)
+            if all(report.rollback is None for report in world.attempt_reports)
+            else None
+        )
     if status.state is State.SUSPENDING:
         return find_uploadable_snapshot(world) if not has_running_ranks(world) else None
     # During backoff, the failed attempt is still marked as started.
@@ -71,20 +76,20 @@ def final_upload_seconds(status: JobStatus) -> int:
 
 
 def has_running_ranks(world: World) -> bool:
-    return any(rank.exit_code is None for report in world.running for rank in report.ranks)
+    return any(rank.exit_code is None for report in world.attempt_reports for rank in report.ranks)
 
 
 def _may_lose_pod(world: World) -> bool:
     """Return whether any pod is terminating, has to leave its node, fails preflight or has a broken GPU."""
     return bool(find_terminating_agents(world) or list_pods_to_move(world)) or any(
-        unusable(report) for report in world.reports.values()
+        describe_unusable_pod(report) for report in world.reports.values()
     )
 
 
 def list_pods_to_move(world: World) -> list[Pod]:
     """Return the pods whose nodes are excluded or about to be terminated."""
-    nodes = {*world.job.keeps_off, *(name for name, node in world.nodes.items() if node.leaving)}
-    return [pod for pod in world.current.values() if pod.node in nodes] if nodes else []
+    nodes = {*world.job.excluded_nodes, *(name for name, node in world.nodes.items() if node.termination_taint)}
+    return [pod for pod in world.current_pods.values() if pod.node in nodes] if nodes else []
 
 
 def is_store_stale(world: World) -> bool:
@@ -141,7 +146,7 @@ def flush_terminating_pods(world: World) -> Plan | None:
     slots = find_terminating_agents(world)
     if not slots:
         return None
-    terminating = [world.newest[slot] for slot in slots]
+    terminating = [world.newest_pods[slot] for slot in slots]
     return wait_for_flush(world, terminating) if would_lose_snapshot(world, terminating) else None
 
 
@@ -156,22 +161,22 @@ def wait_for_flush(world: World, pods: Sequence[Pod]) -> Plan | None:
             f"Pod {unhealthy.name} is unhealthy, but it holds a shard of checkpoint {newest} and uploads to S3 are failing."
             " The pod will be replaced when the upload succeeds. Check that S3 is reachable."
         )
-        return waits(world, Reason.WAITING_FOR_STORE, message)
+        return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
     if not world.reconnecting and (
-        find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= STARTING_SECONDS
+        find_uploadable_snapshot(world) is None or flush_wait_seconds(world) >= FIRST_CONNECT_TIMEOUT_SECONDS
     ):
         return None
     message = f"Checkpoint {newest} exists only in memory. Uploading it to S3 before pod {pods[0].name} is replaced."
-    return say(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
+    return make_plan(world, status, starting_state(status), Reason.SAVING_CHECKPOINT, message, recheck_after=1.0)
 
 
 def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     """Return whether a pod has a broken GPU, a container that does not start, or two failures without progress."""
-    status, agent = world.job.status, world.heard.get(pod.slot)
+    status, agent = world.job.status, world.slot_agents.get(pod.slot)
     if agent is None:
         return False
-    is_unreachable = not agent.connected and agent.heard_seconds_ago >= UNREACHABLE_SECONDS
-    if broken(agent.report) or (is_unreachable and pod.running_since is None and pod.waiting_reason):
+    is_unreachable = not agent.connected and agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS
+    if describe_failed_gpu(agent.report) or (is_unreachable and pod.running_since is None and pod.waiting_reason):
         return True
     failed_nodes = {
         exclusion.node for exclusion in status.excluded_nodes if exclusion.required and not exclusion.terminating

@@ -6,10 +6,10 @@ from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator.core.model import Action, DeleteJob, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import fail, keep_state, say, settled
-from ciuic_operator.core.status import changed, has_made_progress, seconds_since, timestamp
-from ciuic_operator.diagnosis.faults import Fault, faults, is_ending
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, unreachable_pods
+from ciuic_operator.core.plan_builders import clear_stall, fail_job, keep_state, make_plan
+from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.faults import Fault, find_faults, received_sigterm
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_unreachable_pods
 from ciuic_operator.planner.checkpoints.flush import final_upload_seconds
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.messages import format_all_ranks, join_sentences
@@ -36,7 +36,7 @@ def clean_up_finished_job(world: World) -> Plan:
     ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
     actions: list[Action] = []
     is_uploading = elapsed_seconds <= final_upload_seconds(status) and any(
-        _is_uploading(world, pod) for pod in world.living
+        _is_uploading(world, pod) for pod in world.active_pods
     )
     if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())
@@ -45,7 +45,7 @@ def clean_up_finished_job(world: World) -> Plan:
         timeout_seconds = EXIT_TIMEOUT_SECONDS + (final_upload_seconds(status) if _is_uploading(world, pod) else 0)
         is_overdue = policy is not CleanPodPolicy.NONE and not has_exited and elapsed_seconds > timeout_seconds
         if not pod.deleting and ((policy is CleanPodPolicy.ALL and has_exited) or is_overdue):
-            actions.append(DeletePod(name=pod.name, uid=pod.uid, why="the job has finished"))
+            actions.append(DeletePod(name=pod.name, uid=pod.uid, message="the job has finished"))
     has_active_pods = any(not pod.deleting and pod.phase not in ("Succeeded", "Failed") for pod in world.pods)
     recheck = EXIT_TIMEOUT_SECONDS / 2 if has_active_pods else 3600.0
     if ttl is not None:
@@ -56,7 +56,7 @@ def clean_up_finished_job(world: World) -> Plan:
 def _is_uploading(world: World, pod: Pod) -> bool:
     """Return whether a pod may still be uploading. This is assumed while agents reconnect after an operator restart."""
     agent = world.agents.get(pod.uid)
-    if agent is None or agent.heard_seconds_ago >= UNREACHABLE_SECONDS:
+    if agent is None or agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS:
         return world.reconnecting
     return not agent.report.uploads_done
 
@@ -67,13 +67,13 @@ def enforce_deadlines(world: World) -> Plan | None:
     age_seconds = seconds_since(status.start_time, world.now)
     if policy.active_deadline_seconds is not None and age_seconds > policy.active_deadline_seconds:
         message = f"The job ran for {int(age_seconds)} s, which exceeds runPolicy.activeDeadlineSeconds."
-        return fail(world, status, Reason.DEADLINE_EXCEEDED, message)
+        return fail_job(world, status, Reason.DEADLINE_EXCEEDED, message)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
     if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_made_progress(status):
         summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
         message = join_sentences(summary, status.message)
-        return fail(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
+        return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
     return None
 
 
@@ -82,23 +82,23 @@ def complete_job(world: World) -> Plan | None:
     status, reports = world.job.status, world.reports
     steps = world.job.spec.training.steps if world.job.spec.training is not None else 0
     if 0 < steps <= _get_committed_step(world):
-        detected = faults(world)
+        detected = find_faults(world)
         if (
             (detected and not any(fault.checkpoint for fault in detected))
             or find_stall(world)
-            or unreachable_pods(world)
+            or find_unreachable_pods(world)
         ):
             # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
             return _mark_complete(world, "Training finished and the final checkpoint is in S3.")
     if len(reports) < world.job.spec.nodes:
         return None
-    if not steps and any(is_ending(world, pod) for pod in world.current.values()):
+    if not steps and any(received_sigterm(world, pod) for pod in world.current_pods.values()):
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None
     if not all(report.uploads_done for report in reports.values()):
         message = "All ranks exited successfully. Uploading the final checkpoint."
-        return say(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
+        return make_plan(world, status, State.RUNNING, Reason.TRAINING, message, recheck_after=5.0)
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed < steps:
         message = (
@@ -120,10 +120,10 @@ def _get_committed_step(world: World) -> int:
 
 
 def _mark_complete(world: World, message: str) -> Plan:
-    status = changed(settled(world, world.job.status), completion_time=timestamp(world.now))
+    status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now))
     if status.last_committed is not None:
         message += f" The last checkpoint is at step {status.last_committed.step}."
-    return say(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
+    return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True, recheck_after=0.0)
 
 
 def _has_succeeded(report: Report, attempt: int, steps: int) -> bool:

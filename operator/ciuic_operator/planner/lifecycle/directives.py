@@ -10,8 +10,8 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogPattern, Owner, Peer, Restore, RetentionPolicy
 from ciuic_operator.core.model import World
-from ciuic_operator.diagnosis.heartbeats import distances
-from ciuic_operator.diagnosis.log_rules import followed
+from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
+from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.planner.checkpoints.flush import (
     final_upload_seconds,
     find_terminating_agents,
@@ -34,7 +34,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     checkpoint = None
     if status.ranks_started and status.restored is not None:
         checkpoint = CheckpointId(status.restored.step, status.restored.attempt)
-    slots, reports, nodes = world.current, world.reports, world.job.spec.nodes
+    slots, reports, nodes = world.current_pods, world.reports, world.job.spec.nodes
     if common.run and rendezvous is None:
         # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.
         slots = {
@@ -72,7 +72,7 @@ def _should_claim_run(world: World, status: JobStatus) -> bool:
 
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     """Return the peers of each slot in the heartbeat ring."""
-    current, reports, nodes = world.current, world.reports, world.job.spec.nodes
+    current, reports, nodes = world.current_pods, world.reports, world.job.spec.nodes
     ring = [
         Peer(slot=slot, incarnation=pod.incarnation, listener=reports[slot].listener if slot in reports else None)
         if (pod := current.get(slot)) is not None
@@ -82,7 +82,7 @@ def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     if nodes == 1:
         return {0: ()}
     # Rotating the whole list is faster than a lookup per slot, which matters with thousands of slots.
-    peers_by_slot = zip(*(ring[offset:] + ring[:offset] for offset in distances(nodes)), strict=True)
+    peers_by_slot = zip(*(ring[offset:] + ring[:offset] for offset in get_peer_offsets(nodes)), strict=True)
     return {slot: tuple(filter(None, peers)) if None in peers else peers for slot, peers in enumerate(peers_by_slot)}
 
 
@@ -120,7 +120,7 @@ def _build_common_directive(world: World, status: JobStatus, rendezvous: str) ->
             LogPattern(
                 name=rule.name, pattern=rule.pattern, stop=rule.stop_pattern or "", report_absence=rule.expects_line
             )
-            for rule in followed(job)
+            for rule in get_active_rules(job)
         ),
         token=_derive_peer_token(world, status.attempt) if memory_peers(job) else "",
         finish=finish,

@@ -5,12 +5,12 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.goodput import milliseconds_since
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import keep_state, say, settled
+from ciuic_operator.core.plan_builders import clear_stall, keep_state, make_plan
 from ciuic_operator.core.status import (
-    changed,
     seconds_since,
+    update_status,
 )
-from ciuic_operator.diagnosis.heartbeats import seconds_to_silence, unheard_pods
+from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS
 from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
 from ciuic_operator.planner.recovery.hang import may_still_be_stalled, seconds_until_stall
@@ -27,15 +27,15 @@ def report_running(world: World) -> Plan:
     if (
         status.diagnostics_request_time is not None
     ):  # The stall has cleared. A later failure must not reuse its diagnostics.
-        status = changed(status, diagnostics_request_id=status.diagnostics_request_id + 1)
-    status = settled(world, status)
+        status = update_status(status, diagnostics_request_id=status.diagnostics_request_id + 1)
+    status = clear_stall(world, status)
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= MIN_UPTIME_SECONDS:
-        status = changed(status, min_uptime_reached=True)
+        status = update_status(status, min_uptime_reached=True)
     if status.state is State.RUNNING or _has_started_training(world, status):
         message = f"{_describe_training_ranks(world)} (attempt {status.attempt})."
-        next_timeout_seconds = min(seconds_until_stall(world), seconds_to_silence(world))
+        next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
         recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
-        return say(
+        return make_plan(
             world,
             _record_recovery_time(world, status),
             State.RUNNING,
@@ -48,11 +48,11 @@ def report_running(world: World) -> Plan:
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
     elif reason in (Reason.STALLED, Reason.CORRELATED_FAILURE, Reason.WAITING_FOR_CHECKPOINT):  # The wait has ended.
         reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
-    return say(world, status, status.state, reason, message, recheck_after=5.0)
+    return make_plan(world, status, status.state, reason, message, recheck_after=5.0)
 
 
 def _describe_training_ranks(world: World) -> str:
-    ranks, unreachable = world.job.spec.world_size, len(unheard_pods(world))
+    ranks, unreachable = world.job.spec.world_size, len(find_disconnected_pods(world))
     if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
     return f"{ranks - unreachable * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
@@ -63,7 +63,7 @@ def _describe_restore_wait(world: World) -> str:
     for slot, report in sorted(world.reports.items()):
         restore_wait = report.restore_wait
         if restore_wait is not None and restore_wait.seconds > STALE_SECONDS:
-            return f"Training has not started yet: {restore_wait.message} ({world.current[slot].place})."
+            return f"Training has not started yet: {restore_wait.message} ({world.current_pods[slot].location})."
     return ""
 
 
@@ -89,4 +89,4 @@ def _record_recovery_time(world: World, status: JobStatus) -> JobStatus:
     if status.attempt != failure.attempt + 1:
         return status  # The job was suspended in between, which is not recovery time.
     seconds = milliseconds_since(status.failure_history[-1].failed_at or failure.at, world.now) // 1000
-    return changed(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))
+    return update_status(status, last_failure=failure.model_copy(update={"recovered_seconds": seconds}))

@@ -7,8 +7,8 @@ from ciuic_api.training.compatibility import build_compatibility_key, describe_k
 from ciuic_api.wire.lineage import Attempt, collect_skips_since, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Report, RunState, StoreState
 from ciuic_operator.core.model import DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import fail, say, starting_state, waits
-from ciuic_operator.core.status import changed, with_link
+from ciuic_operator.core.plan_builders import fail_job, make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.status import append_lineage_link, update_status
 from ciuic_operator.planner.checkpoints.selection import Verdict, merge_attempts, select_checkpoint, to_skipped_samples
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.preflight import handle_unhealthy_pods
@@ -27,23 +27,23 @@ def prepare_first_attempt(world: World) -> Plan | None:
         return None
     if job.spec.checkpoint is None or not job.has_store:
         return _number_first_attempt(world, run=None)
-    agent = world.heard.get(0)
+    agent = world.slot_agents.get(0)
     if agent is None or not agent.connected or agent.report.run is None:
         return None
     run = agent.report.run
     if run.store is StoreState.UNREACHABLE:
-        return waits(
+        return make_blocked_plan(
             world, Reason.WAITING_FOR_STORE, join_sentences(f"Checkpoint storage is unreachable: {run.message}")
         )
     if run.store is StoreState.REFUSED:
-        return waits(world, Reason.STORE_REFUSED, join_sentences(run.message))
+        return make_blocked_plan(world, Reason.STORE_REFUSED, join_sentences(run.message))
     refusal = _check_run_owner(world, run)
     if refusal is not None:
         return refusal
     if run.manifests or run.refused:
         if job.spec.checkpoint.resume is Resume.NEVER:
             message = "The run already has checkpoints, but checkpoint.resume is Never. Choose another checkpoint.run."
-            return fail(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
+            return fail_job(world, status, Reason.RUN_HAS_CHECKPOINTS, message)
         training = job.spec.training
         if run.compatibility_key and training is not None:
             mismatch = describe_key_difference(run.compatibility_key, build_compatibility_key(training))
@@ -51,7 +51,7 @@ def prepare_first_attempt(world: World) -> Plan | None:
                 message = (
                     f"The run's checkpoints are incompatible with this job: {mismatch}. Choose another checkpoint.run."
                 )
-                return fail(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
+                return fail_job(world, status, Reason.CHECKPOINT_INCOMPATIBLE, message)
     return _number_first_attempt(world, run)
 
 
@@ -67,18 +67,18 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
             f" To take the run over after that job is deleted, annotate this job with ciuic.io/take-over-run: {owner.uid}."
             " This job's checkpoint.keep then applies to the existing checkpoints."
         )
-        return waits(world, Reason.RUN_OWNED_BY_OTHER_CLUSTER, message)
+        return make_blocked_plan(world, Reason.RUN_OWNED_BY_OTHER_CLUSTER, message)
     if world.owner_alive is None:
         message = "Checking whether the job that owns this checkpoint run still exists."
         status = world.job.status
-        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     message = (
         f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}. Choose another"
         " checkpoint.run or delete that job. If you copied this run from that job, delete OWNER.json in the copy."
     )
-    return waits(world, Reason.RUN_OWNED, message)
+    return make_blocked_plan(world, Reason.RUN_OWNED, message)
 
 
 def _number_first_attempt(world: World, run: RunState | None) -> Plan:
@@ -95,11 +95,11 @@ def _number_first_attempt(world: World, run: RunState | None) -> Plan:
         # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
         committed = (report.upload.committed for report in world.reports.values())
         parent = max([commit.attempt for commit in committed if commit is not None], default=parent)
-    status = changed(status, attempt=max([0, *used_numbers]) + 1, parent=parent)
+    status = update_status(status, attempt=max([0, *used_numbers]) + 1, parent=parent)
     if run is not None:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
-        status = changed(status, lineage=tuple(_to_lineage_link(link) for link in links))
-    return say(
+        status = update_status(status, lineage=tuple(_to_lineage_link(link) for link in links))
+    return make_plan(
         world,
         status,
         State.PENDING,
@@ -125,26 +125,31 @@ def wait_for_quiescence(world: World) -> Plan | None:
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
         message = "Waiting for the agent in slot 0 to scan S3 for existing checkpoints."
-        return say(world, status, starting_state(status), Reason.WAITING_FOR_AGENTS, message, recheck_after=5.0)
+        return make_plan(world, status, starting_state(status), Reason.WAITING_FOR_AGENTS, message, recheck_after=5.0)
     stuck = [
         pod
-        for slot, pod in world.current.items()
+        for slot, pod in world.current_pods.items()
         if (failure := reports[slot].failure) is not None and failure.reason == RANKS_REMAIN
     ]
     if stuck:
         actions = tuple(
             DeletePod(
-                name=pod.name, uid=pod.uid, grace_seconds=STUCK_POD_GRACE_SECONDS, why="its old ranks cannot be killed"
+                name=pod.name,
+                uid=pod.uid,
+                grace_seconds=STUCK_POD_GRACE_SECONDS,
+                message="its old ranks cannot be killed",
             )
             for pod in stuck
         )
         message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
-        return say(world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0)
+        return make_plan(
+            world, status, starting_state(status), Reason.QUIESCING, message, actions=actions, recheck_after=1.0
+        )
     pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, status.attempt)]
     if not pending_slots:
         return handle_unhealthy_pods(world)
     message = f"Waiting for slot {pending_slots[0]} to stop any old ranks and run preflight checks for attempt {status.attempt}."
-    return say(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
+    return make_plan(world, status, starting_state(status), Reason.QUIESCING, message, recheck_after=5.0)
 
 
 def _is_quiesced(report: Report, attempt: int) -> bool:
@@ -161,50 +166,50 @@ def start_ranks(world: World) -> Plan:
             return refusal
     if job.has_store and (run is None or run.scanned_attempt != status.attempt):
         message = "Scanning S3 for the latest checkpoints."
-        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
     if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
         reason = Reason.STORE_REFUSED if run.store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        return waits(
+        return make_blocked_plan(
             world, reason, join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
         )
     if job.has_store and never_ran and (run is None or run.claimed_attempt != status.attempt):
         message = "Recording in S3 that this job owns the checkpoint run."
-        return say(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return make_plan(world, status, starting_state(status), Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
     selection = select_checkpoint(status, dict(reports), job.spec.nodes, job.has_store)
     if selection.verdict == Verdict.FAIL:
-        return fail(world, status, selection.reason, selection.message)
+        return fail_job(world, status, selection.reason, selection.message)
     if selection.verdict == Verdict.WAIT:
-        return waits(world, selection.reason, selection.message)
+        return make_blocked_plan(world, selection.reason, selection.message)
     restored = (
         CheckpointRef(step=selection.checkpoint.step, attempt=selection.checkpoint.attempt)
         if selection.checkpoint
         else None
     )
     if selection.reason is Reason.NO_CHECKPOINT_YET:
-        status = changed(status, highest_step=0)
+        status = update_status(status, highest_step=0)
     elif restored is not None:
-        status = changed(status, highest_step=min(status.highest_step, restored.step))
+        status = update_status(status, highest_step=min(status.highest_step, restored.step))
     initial_step = 0 if job.spec.training is not None else None  # A custom script may never report steps.
     step = restored.step if restored else initial_step
-    status = changed(status, ranks_started=True, restored=restored, step=step)
+    status = update_status(status, ranks_started=True, restored=restored, step=step)
     attempts = merge_attempts(status, run)
     skips = [to_skipped_samples(skip) for skip in collect_skips_since(selection.checkpoint, attempts)]
     if status.rollback is not None:
         skips += [status.rollback.skip] if status.rollback.skip is not None else []
-        status = changed(status, rollback=None)
+        status = update_status(status, rollback=None)
     if selection.checkpoint is not None:
         # Linking directly to the attempt that wrote the checkpoint keeps the lineage short, however many attempts have
         # failed since. Their work is discarded anyway.
-        status = changed(status, parent=selection.checkpoint.attempt)
+        status = update_status(status, parent=selection.checkpoint.attempt)
     if status.parent is not None:
-        status = changed(
+        status = update_status(
             status, lineage=tuple(_to_lineage_link(link) for link in trace_lineage(status.parent, attempts))
         )
     link = LineageLink(attempt=status.attempt, parent=status.parent, restored=restored, skips=tuple(skips)[-MAX_SKIPS:])
-    status = with_link(status, link)
+    status = append_lineage_link(status, link)
     state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
     warning = selection.reason is Reason.NO_CHECKPOINT_YET
-    return say(
+    return make_plan(
         world, status, state, selection.reason, selection.message, urgent=True, warning=warning, recheck_after=0.0
     )

@@ -4,8 +4,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Report
 from ciuic_operator.core.model import Action, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import next_attempt, say, settled
-from ciuic_operator.core.status import changed, seconds_since, timestamp
+from ciuic_operator.core.plan_builders import clear_stall, make_plan, next_attempt
+from ciuic_operator.core.status import seconds_since, timestamp, update_status
 from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot, find_uploadable_snapshot, has_running_ranks
 from ciuic_operator.planner.recovery.drain import describe_drain_wait
 from ciuic_operator.planner.recovery.rollback import find_rollback_request, record_rollback
@@ -25,24 +25,24 @@ def suspend_job(world: World) -> Plan:
     timed_out = status.state is State.SUSPENDING and seconds_since(status.state_since, world.now) > timeout_seconds
     if all(_is_gone(pod, world, timed_out or status.state is State.SUSPENDED) for pod in world.pods):
         message = "The job is suspended. Set runPolicy.suspend to false to resume it."
-        return say(world, status, State.SUSPENDED, Reason.SUSPENDED, message, recheck_after=3600.0)
+        return make_plan(world, status, State.SUSPENDED, Reason.SUSPENDED, message, recheck_after=3600.0)
     rollback = find_rollback_request(world)
     if rollback is not None and status.rollback is None:
         status = record_rollback(status, rollback)
     reports = world.reports
-    stopped = len(reports) == len(world.current) and all(report.uploads_done for report in reports.values())
+    stopped = len(reports) == len(world.current_pods) and all(report.uploads_done for report in reports.values())
     message = _describe_suspension(world, stopped, timed_out)
     if status.state is not State.SUSPENDING:
-        status = settled(world, status)
-        return say(world, status, State.SUSPENDING, Reason.SUSPENDING, message, urgent=True, recheck_after=0.0)
+        status = clear_stall(world, status)
+        return make_plan(world, status, State.SUSPENDING, Reason.SUSPENDING, message, urgent=True, recheck_after=0.0)
     remaining = [pod for pod in world.pods if not pod.deleting]
     unsaved = find_uploadable_snapshot(world)
     actions: tuple[Action, ...] = ()
     is_saved = (stopped or not status.ranks_started) and unsaved is None and not world.reconnecting
-    if is_saved or timed_out or world.elsewhere:
+    if is_saved or timed_out or world.other_operator_pods:
         # Agents bound to another operator receive no directives. SIGTERM makes them stop gracefully instead.
-        actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why="the job is suspended") for pod in remaining)
-    return say(world, status, State.SUSPENDING, Reason.SUSPENDING, message, actions=actions, recheck_after=5.0)
+        actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is suspended") for pod in remaining)
+    return make_plan(world, status, State.SUSPENDING, Reason.SUSPENDING, message, actions=actions, recheck_after=5.0)
 
 
 def _is_uploading(world: World) -> bool:
@@ -92,9 +92,9 @@ def resume_job(world: World) -> Plan:
     """Resume a suspended job with a new attempt. An attempt that was stopped is never started again."""
     status = world.job.status
     if status.ranks_started and (drain_message := describe_drain_wait(world)):
-        return say(world, status, status.state, Reason.SUSPENDING, drain_message, recheck_after=1.0)
+        return make_plan(world, status, status.state, Reason.SUSPENDING, drain_message, recheck_after=1.0)
     if status.attempt > 0:
         status = next_attempt(world, status)
-    status = changed(status, start_time=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
+    status = update_status(status, start_time=timestamp(world.now), image=None, pod_template_hash=None, budget=None)
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
-    return say(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)
+    return make_plan(world, status, State.PENDING, Reason.RESUMED, message, urgent=True, recheck_after=0.0)

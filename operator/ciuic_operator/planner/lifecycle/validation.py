@@ -7,9 +7,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.training import memory_estimate
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import say
-from ciuic_operator.core.status import changed, set_condition, with_condition
-from ciuic_operator.pods.builder import memory_tier_problem
+from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.status import set_condition, transition_condition, update_status
+from ciuic_operator.pods.builder import find_memory_tier_error
 
 MISSING_PATH_MESSAGE = (
     "spec.checkpoint.path is required so that training can resume after a restart. Set it to an S3 URL, for example"
@@ -24,15 +24,15 @@ def reject_invalid_spec(world: World) -> Plan | None:
     if error is None:
         return None
     reason, message = error
-    plan = say(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
-    return replace(plan, status=changed(plan.status, start_time=None))  # Deadlines start once the job can run.
+    plan = make_plan(world, world.job.status, State.PENDING, reason, message, warning=True, recheck_after=3600.0)
+    return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 
 def update_spec_valid_condition(world: World, plan: Plan) -> Plan:
     """Report in the SpecValid condition whether the spec can run. This also covers jobs that are created suspended."""
     error = _find_spec_error(world)
     if error is None:
-        status = with_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
+        status = transition_condition(plan.status, ConditionKind.SPEC_VALID, True, "Valid", "", world.now)
     else:
         reason, message = error
         status = set_condition(plan.status, ConditionKind.SPEC_VALID, False, reason, message, world.now)
@@ -47,7 +47,7 @@ def _find_spec_error(world: World) -> tuple[Reason, str] | None:
     problems, checkpoint = job.problems, job.spec.checkpoint
     if (job.spec.training or checkpoint) and (checkpoint is None or checkpoint.path is None):
         problems = (*problems, (Reason.INVALID_SPEC, MISSING_PATH_MESSAGE))
-    too_small = memory_tier_problem(job)
+    too_small = find_memory_tier_error(job)
     if too_small is not None:
         problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
     if job.spec.training is not None:

@@ -20,9 +20,15 @@ from ciuic_api.status.job import (
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import FailureKind
 from ciuic_operator.core.model import Node, Pod, World
-from ciuic_operator.core.status import changed, parse_time, seconds_since, timestamp
-from ciuic_operator.diagnosis.faults import EVICTIONS, Fault, failed_check, restore_fingerprint, unusable
-from ciuic_operator.diagnosis.heartbeats import SILENT_SECONDS, lost_pods, unreachable_pods
+from ciuic_operator.core.status import parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.faults import (
+    EVICTIONS,
+    Fault,
+    describe_preflight_failure,
+    describe_unusable_pod,
+    restore_fingerprint,
+)
+from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods, find_unreachable_pods
 
 NODE_FAILURE_THRESHOLD = 2
 EXCLUDED_IMMEDIATELY = {
@@ -65,12 +71,12 @@ def needs_free_nodes(world: World) -> bool:
     """Return whether planning needs the list of free nodes, which requires a scan of the whole cluster."""
     job = world.job
     last = job.status.failure_history[-1] if job.status.failure_history else None
-    failed = last is not None and seconds_since(last.at, world.now) <= job.watching.restarts.window_seconds
+    failed = last is not None and seconds_since(last.at, world.now) <= job.watchdog_config.restarts.window_seconds
     return (
         failed
         or job.status.diagnostics_request_time is not None
-        or any(report.gpu_faults or failed_check(report) for report in world.reports.values())
-        or bool(lost_pods(world, SILENT_SECONDS) or unreachable_pods(world))
+        or any(report.gpu_faults or describe_preflight_failure(report) for report in world.reports.values())
+        or bool(find_lost_pods(world, SUSPECT_AFTER_SECONDS) or find_unreachable_pods(world))
     )
 
 
@@ -98,7 +104,7 @@ def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecis
         return NodeDecision(status)
     if not lost and not immediate and not _is_suspect(world, status, node, fault.reason):
         return NodeDecision(status)
-    if lost and any(agent.fresh and world.current[slot].node == node for slot, agent in world.heard.items()):
+    if lost and any(agent.fresh and world.current_pods[slot].node == node for slot, agent in world.slot_agents.items()):
         return NodeDecision(status)  # Another pod on the node still sends heartbeats, so the node is healthy.
     alternatives = _find_alternative_nodes(world, node)
     if lost:
@@ -145,7 +151,7 @@ def _find_alternative_nodes(world: World, node: str) -> set[str]:
 
 def _is_spare_unhealthy(world: World, spare: Pod) -> bool:
     agent = world.agents.get(spare.uid)
-    return agent is not None and bool(unusable(agent.report))
+    return agent is not None and bool(describe_unusable_pod(agent.report))
 
 
 def exclude_node(
@@ -156,7 +162,9 @@ def exclude_node(
     entry = ExcludedNode(node=node, reason=reason, message=message, until=until, required=required)
     others = [exclusion for exclusion in status.excluded_nodes if exclusion.node != node]
     failed = (*(exclusion for exclusion in others if not exclusion.terminating), entry)[-MAX_EXCLUDED_NODES:]
-    return changed(status, excluded_nodes=(*failed, *(exclusion for exclusion in others if exclusion.terminating)))
+    return update_status(
+        status, excluded_nodes=(*failed, *(exclusion for exclusion in others if exclusion.terminating))
+    )
 
 
 def list_recent_exclusions(world: World, seconds: float, reason: ExclusionReason) -> list[str]:
@@ -175,8 +183,8 @@ def _exclusion_age_seconds(world: World, existing: ExcludedNode) -> float:
 
 def _could_replace(candidate: Node, current: Node) -> bool:
     """Return whether a candidate node has the same device types as the current node and no additional taints."""
-    devices = {exclusion for exclusion in current.likeness if ":" not in exclusion}
-    return devices <= {*candidate.likeness} <= {*current.likeness}
+    devices = {exclusion for exclusion in current.traits if ":" not in exclusion}
+    return devices <= {*candidate.traits} <= {*current.traits}
 
 
 def _relax_lost_nodes(status: JobStatus) -> JobStatus:
@@ -185,7 +193,7 @@ def _relax_lost_nodes(status: JobStatus) -> JobStatus:
         exclusion.model_copy(update={"required": exclusion.required and not exclusion.pod_lost})
         for exclusion in status.excluded_nodes
     )
-    return changed(status, excluded_nodes=tuple(exclusions))
+    return update_status(status, excluded_nodes=tuple(exclusions))
 
 
 def _get_forbidden_nodes(world: World, status: JobStatus) -> set[str]:
@@ -194,7 +202,7 @@ def _get_forbidden_nodes(world: World, status: JobStatus) -> set[str]:
 
 def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
     """Return whether enough consecutive recent failures happened on one node to exclude it."""
-    window_seconds = world.job.watching.restarts.window_seconds
+    window_seconds = world.job.watchdog_config.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else NODE_FAULT_REASONS
 
     def is_node_fault(entry: FailureRecord) -> bool:
@@ -225,7 +233,7 @@ def _lift_quarantine(status: JobStatus, node: str) -> JobStatus:
         for entry in status.quarantined
         if restore_fingerprint(CheckpointId(entry.step, entry.attempt)) not in local_failures
     )
-    return changed(status, quarantined=tuple(retained))
+    return update_status(status, quarantined=tuple(retained))
 
 
 def is_blocked_by_exclusions(world: World, pod: Pod) -> bool:
@@ -240,13 +248,13 @@ def is_blocked_by_exclusions(world: World, pod: Pod) -> bool:
         pod.node is None
         and bool(pod.unschedulable)
         and waited >= UNSCHEDULABLE_SECONDS
-        and bool(failed & {*pod.avoids})
+        and bool(failed & {*pod.excluded_nodes})
     )
 
 
 def relax_exclusions(status: JobStatus) -> JobStatus:
     """Allow all nodes that were excluded for failures to be used again as a last resort."""
-    return changed(
+    return update_status(
         status,
         excluded_nodes=tuple(
             exclusion.model_copy(update={"required": exclusion.terminating}) for exclusion in status.excluded_nodes
@@ -261,7 +269,7 @@ def refresh_exclusions(world: World) -> JobStatus:
     removed, so a new machine with the same name can be used.
     """
     status = world.job.status
-    tainted = {name for name, node in world.nodes.items() if node.leaving}
+    tainted = {name for name, node in world.nodes.items() if node.termination_taint}
     unschedulable = tainted | {name for name, node in world.nodes.items() if node.cordoned}
     retained = tuple(
         exclusion
@@ -283,4 +291,4 @@ def refresh_exclusions(world: World) -> JobStatus:
     )
     terminating = (*(exclusion for exclusion in retained if exclusion.terminating), *added)[:MAX_TERMINATING_NODES]
     exclusions = (*(exclusion for exclusion in retained if not exclusion.terminating), *terminating)
-    return changed(status, excluded_nodes=exclusions) if exclusions != status.excluded_nodes else status
+    return update_status(status, excluded_nodes=exclusions) if exclusions != status.excluded_nodes else status

@@ -8,10 +8,15 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import keep_state, say, starting_state, waits
-from ciuic_operator.core.status import changed
+from ciuic_operator.core.plan_builders import keep_state, make_blocked_plan, make_plan, starting_state
+from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, Fault
-from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS, unheard_seconds, unreachable_pods
+from ciuic_operator.diagnosis.heartbeats import (
+    FIRST_CONNECT_TIMEOUT_SECONDS,
+    UNREACHABLE_SECONDS,
+    disconnected_seconds,
+    find_unreachable_pods,
+)
 from ciuic_operator.planner.checkpoints.flush import (
     is_pod_unhealthy,
     is_store_stale,
@@ -51,43 +56,47 @@ def wait_for_old_pods(world: World) -> Plan | None:
     names = ", ".join(sorted(world.foreign_pods)[:4])
     count = format_count(len(world.foreign_pods), "pod")
     message = f"Waiting for {count} of a deleted job with the same name to terminate: {names}."
-    return say(world, status, starting_state(status), Reason.WAITING_FOR_OLD_PODS, message, recheck_after=1.0)
+    return make_plan(world, status, starting_state(status), Reason.WAITING_FOR_OLD_PODS, message, recheck_after=1.0)
 
 
 def delete_duplicate_pods(world: World) -> Plan | None:
     """Delete the older pod if a slot has two active pods, which can happen when pod creation is retried."""
-    current = world.current
-    if len(world.living) == len(current) + len(world.spares):
+    current = world.current_pods
+    if len(world.active_pods) == len(current) + len(world.spares):
         return None
-    extra = [pod for pod in world.living if pod.slot in current and pod.uid != current[pod.slot].uid]
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why="its slot has a newer pod") for pod in extra)
+    extra = [pod for pod in world.active_pods if pod.slot in current and pod.uid != current[pod.slot].uid]
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="its slot has a newer pod") for pod in extra)
     return keep_state(world, actions=actions)
 
 
 def replace_mismatched_pods(world: World) -> Plan | None:
     """Before an attempt starts, replace the pods whose agents connect to another installation of the operator."""
     status = world.job.status
-    if not world.elsewhere:
+    if not world.other_operator_pods:
         return None
     actions = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, why="it is bound to another installation of the operator")
-        for pod in world.elsewhere
+        DeletePod(name=pod.name, uid=pod.uid, message="it is bound to another installation of the operator")
+        for pod in world.other_operator_pods
     )
     message = f"Replacing {format_count(len(actions), 'pod')} bound to another installation of the operator."
-    return say(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0)
+    return make_plan(
+        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
+    )
 
 
 def apply_node_exclusions(world: World) -> Plan | None:
     """Before an attempt starts, replace pods on excluded nodes and unscheduled pods whose node exclusions are outdated."""
-    excluded, status = world.job.keeps_off, world.job.status
-    stuck = [pod for pod in world.current.values() if is_blocked_by_exclusions(world, pod)]
+    excluded, status = world.job.excluded_nodes, world.job.status
+    stuck = [pod for pod in world.current_pods.values() if is_blocked_by_exclusions(world, pod)]
     if stuck:
         failed = ", ".join(exclusion.node for exclusion in status.excluded_nodes if not exclusion.terminating)
         message = f"Pod {stuck[0].name} cannot be scheduled on any other node. Allowing {failed} again despite earlier failures."
         status = relax_exclusions(status)
-        return say(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0)
+        return make_plan(
+            world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True, recheck_after=0.0
+        )
     misplaced = list_pods_to_move(world) + [
-        pod for pod in world.current.values() if pod.node is None and pod.avoids != excluded
+        pod for pod in world.current_pods.values() if pod.node is None and pod.excluded_nodes != excluded
     ]
     if misplaced and would_lose_snapshot(world, misplaced):
         if (flush_plan := wait_for_flush(world, misplaced)) is not None:
@@ -97,31 +106,33 @@ def apply_node_exclusions(world: World) -> Plan | None:
     if not misplaced:
         return None
     cause = f"excluded nodes: {', '.join(excluded) or 'none'}"
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, why=cause) for pod in misplaced)
+    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in misplaced)
     message = f"Replacing {format_count(len(misplaced), 'pod')} to apply the current node exclusions ({cause})."
-    return say(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0)
+    return make_plan(
+        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
+    )
 
 
 def create_missing_pods(world: World) -> Plan | None:
     """Create a pod for every slot that has no active one, and clean up old terminated pods."""
     job, status = world.job, world.job.status
-    empty_slots = [slot for slot in range(job.spec.nodes) if slot not in world.current]
+    empty_slots = [slot for slot in range(job.spec.nodes) if slot not in world.current_pods]
     if not empty_slots:
         return None
     missing = [slot for slot in empty_slots if not _is_in_rejection_backoff(world, slot)]
     if not missing:
-        pod = world.newest[empty_slots[0]]
+        pod = world.newest_pods[empty_slots[0]]
         cause = f"{pod.status_reason or 'no reason given'}: {pod.status_message}"
         message = f"Node {pod.node} rejected pod {pod.name} ({cause})."
         if startup_wait_seconds(world) >= UNREACHABLE_SECONDS and not _has_tried_another_node(world):
             return _retry_on_another_node(world, pod, Reason.POD_FAILED, message)
-        return waits(world, Reason.POD_FAILED, f"{message} Retrying with backoff.")
+        return make_blocked_plan(world, Reason.POD_FAILED, f"{message} Retrying with backoff.")
     # After a refusal, one pod tests whether the API server accepts pods again.
-    to_create = missing[:1] if world.refused else missing
+    to_create = missing[:1] if world.pod_rejection else missing
     first = status.next_incarnation
     actions: list[Action] = [CreatePod(slot=slot, incarnation=first + index) for index, slot in enumerate(to_create)]
-    actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has terminated") for pod in list_obsolete_pods(world)]
-    status = changed(
+    actions += [DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)]
+    status = update_status(
         status,
         next_incarnation=first + len(to_create),
         image=job.spec.image,
@@ -129,9 +140,9 @@ def create_missing_pods(world: World) -> Plan | None:
     )
     description = f"pods for slots {_format_slots(missing)}" if len(missing) > 1 else f"the pod for slot {missing[0]}"
     reason, message = Reason.CREATING_PODS, f"Creating {description}."
-    if world.refused:
-        reason, message = Reason.POD_CONFIG_ERROR, join_sentences(f"Cannot create {description}: {world.refused}")
-    return say(
+    if world.pod_rejection:
+        reason, message = Reason.POD_CONFIG_ERROR, join_sentences(f"Cannot create {description}: {world.pod_rejection}")
+    return make_plan(
         world,
         status,
         starting_state(status),
@@ -139,7 +150,7 @@ def create_missing_pods(world: World) -> Plan | None:
         message,
         actions=tuple(actions),
         urgent=True,
-        warning=bool(world.refused),
+        warning=bool(world.pod_rejection),
         recheck_after=1.0,
     )
 
@@ -156,7 +167,7 @@ def _is_in_rejection_backoff(world: World, slot: int) -> bool:
 
     The scheduler may pick the same node again, so the backoff grows with the time that the job has waited.
     """
-    pod = world.newest.get(slot)
+    pod = world.newest_pods.get(slot)
     if pod is None or pod.phase != "Failed" or pod.deleting or pod.exit_message:
         return False
     age = pod_age_seconds(world, pod)
@@ -186,7 +197,7 @@ def list_obsolete_pods(world: World) -> list[Pod]:
 
 def wait_for_agents(world: World) -> Plan | None:
     """Wait for all agents to connect. Report the most serious cause of delay and replace pods that are stuck."""
-    pods, agents = world.current, world.heard
+    pods, agents = world.current_pods, world.slot_agents
     disconnected = [pod for slot, pod in pods.items() if slot not in agents or not agents[slot].connected]
     if not disconnected:
         return None
@@ -206,7 +217,7 @@ def wait_for_agents(world: World) -> Plan | None:
         if _is_blocked_by_node(world, pod):
             return _retry_on_another_node(world, pod, reason, message)
     has_exited_container = any(pod.exit_code is not None for pod in disconnected)
-    return say(
+    return make_plan(
         world,
         status,
         starting_state(status),
@@ -227,15 +238,17 @@ def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
     if agent is None or agent.report.state is AgentState.QUIESCED or pod.running_since is not None:
         return False
     crashed_again = pod.exit_code is not None and pod.restarts > 0 and pod.ran_seconds < KUBELET_BACKOFF_RESET_SECONDS
-    is_restart_delayed = crashed_again and agent.heard_seconds_ago >= KUBELET_RESTART_SECONDS
+    is_restart_delayed = crashed_again and agent.heartbeat_age_seconds >= KUBELET_RESTART_SECONDS
     return (is_restart_delayed or pod.waiting_reason == "CrashLoopBackOff") and not would_lose_snapshot(world, [pod])
 
 
 def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
     status, cause = world.job.status, "its container is in crash-loop backoff"
-    actions = (DeletePod(name=pod.name, uid=pod.uid, why=cause),)
+    actions = (DeletePod(name=pod.name, uid=pod.uid, message=cause),)
     message = join_sentences(f"Replacing pod {pod.name} because {cause}. Last exit: {pod.exit_message}")
-    return say(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0)
+    return make_plan(
+        world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, recheck_after=1.0
+    )
 
 
 def _is_blocked_by_node(world: World, pod: Pod) -> bool:
@@ -243,7 +256,7 @@ def _is_blocked_by_node(world: World, pod: Pod) -> bool:
     has_run = pod.running_since is not None or pod.restarts or pod.exit_message
     if has_run or pod.node is None or _has_tried_another_node(world):
         return False
-    if pod_age_seconds(world, pod) < STARTING_SECONDS or 2 * len(world.heard) < world.job.spec.nodes:
+    if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.spec.nodes:
         return False
     return explain_pending_pod(world, pod)[0] in (Reason.IMAGE_UNAVAILABLE, Reason.POD_CONFIG_ERROR)
 
@@ -264,18 +277,25 @@ def _retry_on_another_node(world: World, pod: Pod, reason: Reason, message: str)
         required=False,
     )
     message = f"{message} Retrying on another node if one is available."
-    actions = (DeletePod(name=pod.name, uid=pod.uid, why="it does not start on its node"),)
-    return say(world, status, starting_state(status), reason, message, actions=actions, warning=True, recheck_after=1.0)
+    actions = (DeletePod(name=pod.name, uid=pod.uid, message="it does not start on its node"),)
+    return make_plan(
+        world, status, starting_state(status), reason, message, actions=actions, warning=True, recheck_after=1.0
+    )
 
 
 def _find_unreachable_pod(world: World) -> Pod | None:
     """Find a pod that has been unreachable for long enough to replace it, even though its snapshots will be lost."""
-    if not world.job.ends_living_ranks(Detector.LOST_POD):
+    if not world.job.restarts_on(Detector.LOST_POD):
         return None
-    timeout_seconds = STARTING_SECONDS if is_store_stale(world) else UNREACHABLE_SECONDS
+    timeout_seconds = FIRST_CONNECT_TIMEOUT_SECONDS if is_store_stale(world) else UNREACHABLE_SECONDS
     waited = startup_wait_seconds(world)
     return next(
-        (pod for pod in unreachable_pods(world) if min(waited, unheard_seconds(world, pod)) >= timeout_seconds), None
+        (
+            pod
+            for pod in find_unreachable_pods(world)
+            if min(waited, disconnected_seconds(world, pod)) >= timeout_seconds
+        ),
+        None,
     )
 
 
@@ -286,13 +306,13 @@ def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
     has_connected = pod.uid in world.agents
     status = world.job.status if has_connected else relax_exclusions(world.job.status)
     status, _, note = decide_exclusion(world, status, fault)
-    return say(
+    return make_plan(
         world,
         status,
         starting_state(status),
         Reason.AGENT_UNREACHABLE,
         join_sentences(explain_pending_pod(world, pod)[1], "Replacing the pod.", note),
-        actions=(DeletePod(name=pod.name, uid=pod.uid, why=cause),),
+        actions=(DeletePod(name=pod.name, uid=pod.uid, message=cause),),
         urgent=True,
         warning=True,
         recheck_after=1.0,
@@ -313,8 +333,8 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
     """Return a reason and a message fragment that explain why a pod's agent has not connected."""
     checkpoint, excluded, kubelet_warning = (
         world.job.spec.checkpoint,
-        world.job.keeps_off,
-        world.held_up.get(pod.uid, ""),
+        world.job.excluded_nodes,
+        world.startup_warnings.get(pod.uid, ""),
     )
     secret = checkpoint.secret_name if checkpoint is not None else None
     if pod.waiting_reason in IMAGE_REASONS:
@@ -331,7 +351,7 @@ def explain_pending_pod(world: World, pod: Pod) -> tuple[Reason, str]:
         return Reason.UNSCHEDULABLE, f"pod {pod.name} cannot be scheduled{exclusions}: {pod.unschedulable}"
     if pod.waiting_reason == "CrashLoopBackOff" or pod.restarts > 1:
         return Reason.POD_FAILED, f"the agent in pod {pod.name} keeps crashing: {pod.exit_message}"
-    if unheard_seconds(world, pod) >= UNREACHABLE_SECONDS:
+    if disconnected_seconds(world, pod) >= UNREACHABLE_SECONDS:
         message = (
             f"pod {pod.name} is running on node {pod.node}, but its agent has sent no heartbeat for more than a minute"
         )

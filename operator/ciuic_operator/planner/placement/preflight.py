@@ -8,10 +8,10 @@ import math
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExclusionReason
 from ciuic_operator.core.model import DeletePod, Plan, Pod, World
-from ciuic_operator.core.plan_builders import say, starting_state, waits
+from ciuic_operator.core.plan_builders import make_blocked_plan, make_plan, starting_state
 from ciuic_operator.core.status import has_made_progress
-from ciuic_operator.diagnosis.faults import Fault, broken_gpus
-from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS
+from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
+from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from ciuic_operator.planner.checkpoints.flush import (
     flush_wait_seconds,
     is_store_stale,
@@ -40,17 +40,17 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
     # A recorded failure also shows that the spec can pass, because ranks only start after preflight.
     passed_before = has_made_progress(world.job.status) or bool(world.job.status.failure_history)
     if not passed_before or len(failed) > max(1, world.job.spec.nodes // 2):
-        return waits(
+        return make_blocked_plan(
             world, Reason.PREFLIGHT_FAILED, join_sentences(f"Preflight failed in slot {slot}: {problem.full_message}")
         )
     # The same spec has passed before, so the advice to change it is left out.
-    pod = world.current[slot]
-    return _move_failing_pod(world, pod, join_sentences(f"Preflight failed ({pod.place}): {problem.message}"))
+    pod = world.current_pods[slot]
+    return _move_failing_pod(world, pod, join_sentences(f"Preflight failed ({pod.location}): {problem.message}"))
 
 
 def _handle_broken_gpu(world: World) -> Plan | None:
     """Exclude a node with a broken GPU, or wait if no other node is free. Starting ranks there would cause a crash loop."""
-    fault = next(broken_gpus(world), None)
+    fault = next(find_gpu_faults(world), None)
     if fault is None:
         return None
     status, excluded, note = decide_exclusion(world, world.job.status, fault)
@@ -59,16 +59,16 @@ def _handle_broken_gpu(world: World) -> Plan | None:
             "No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
         )
         message = join_sentences(fault.message, advice)
-        return waits(world, Reason.GPU_FAULT, message)
+        return make_blocked_plan(world, Reason.GPU_FAULT, message)
     state, message = starting_state(status), join_sentences(fault.message, note)
-    return say(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
+    return make_plan(world, status, state, Reason.GPU_FAULT, message, urgent=True, warning=True, recheck_after=0.0)
 
 
 def _replacement_delay_seconds(world: World, pod: Pod) -> float:
     """Return how long to keep a pod that fails preflight. The wait is longer if deleting it would lose a snapshot."""
     if not would_lose_snapshot(world, (pod,)):
         return UNREACHABLE_SECONDS
-    return math.inf if is_store_stale(world) else STARTING_SECONDS
+    return math.inf if is_store_stale(world) else FIRST_CONNECT_TIMEOUT_SECONDS
 
 
 def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
@@ -78,10 +78,12 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
     else:
         elapsed_seconds, cause = flush_wait_seconds(world), "it holds a newer checkpoint than S3"
     if elapsed_seconds < timeout_seconds:
-        return waits(world, Reason.PREFLIGHT_FAILED, f"{summary} The pod is not replaced yet because {cause}.")
+        return make_blocked_plan(
+            world, Reason.PREFLIGHT_FAILED, f"{summary} The pod is not replaced yet because {cause}."
+        )
     failed = list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
     if len(failed) >= MAX_NODE_CHANGES and pod_age_seconds(world, pod) < startup_wait_seconds(world):
-        return waits(
+        return make_blocked_plan(
             world,
             Reason.PREFLIGHT_FAILED,
             f"{summary} Preflight also failed on {' and '.join(failed)}. Repair one of these nodes or correct the job's spec.",
@@ -89,18 +91,18 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
     fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, message=summary, fingerprint="checks")
     status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
-        return waits(
+        return make_blocked_plan(
             world,
             Reason.PREFLIGHT_FAILED,
             f"{summary} No other node is free. Repair node {pod.node}, and the job will resume automatically.",
         )
-    return say(
+    return make_plan(
         world,
         status,
         starting_state(status),
         Reason.PREFLIGHT_FAILED,
         join_sentences(summary, note),
-        actions=(DeletePod(name=pod.name, uid=pod.uid, why="its preflight checks failed"),),
+        actions=(DeletePod(name=pod.name, uid=pod.uid, message="its preflight checks failed"),),
         urgent=True,
         warning=True,
         recheck_after=1.0,

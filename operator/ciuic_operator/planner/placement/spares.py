@@ -9,10 +9,10 @@ from ciuic_api.conditions import ConditionKind
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
-from ciuic_operator.core.model import Action, CreatePod, DeletePod, GiveSlot, Plan, Pod, World
-from ciuic_operator.core.plan_builders import Notice, say, starting_state
-from ciuic_operator.core.status import changed, held
-from ciuic_operator.diagnosis.faults import unusable
+from ciuic_operator.core.model import Action, CreatePod, DeletePod, Plan, Pod, PromoteSpare, World
+from ciuic_operator.core.plan_builders import Notice, make_plan, starting_state
+from ciuic_operator.core.status import find_active_condition, update_status
+from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.planner.messages import join_sentences
 
 from .pods import ACTION_REQUIRED_REASONS, explain_pending_pod, list_obsolete_pods, pod_age_seconds
@@ -25,7 +25,7 @@ AUTOSCALER_GRACE_SECONDS = 60.0
 
 def promote_spares(world: World) -> Plan | None:
     """Assign spare pods to slots whose pod is missing or unscheduled."""
-    status, current = world.job.status, world.current
+    status, current = world.job.status, world.current_pods
     missing = [slot for slot in range(world.job.spec.nodes) if slot not in current]
     # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
     unscheduled = [slot for slot, pod in current.items() if pod.node is None]
@@ -35,12 +35,12 @@ def promote_spares(world: World) -> Plan | None:
         return None
     first = status.next_incarnation
     actions = tuple(
-        GiveSlot(name=pod.name, uid=pod.uid, slot=slot, incarnation=first + index)
+        PromoteSpare(name=pod.name, uid=pod.uid, slot=slot, incarnation=first + index)
         for index, (slot, pod) in enumerate(promotions)
     )
-    status = changed(status, next_incarnation=first + len(promotions))
+    status = update_status(status, next_incarnation=first + len(promotions))
     message = " ".join(f"Promoted spare pod {pod.name} to slot {slot}." for slot, pod in promotions[:4])
-    return say(
+    return make_plan(
         world,
         status,
         starting_state(status),
@@ -54,25 +54,27 @@ def promote_spares(world: World) -> Plan | None:
 
 def reconcile_spares(world: World, plan: Plan) -> Plan:
     """Create or delete spares to match the spec. This waits until the ranks have started, so that ranks get nodes first."""
-    status, desired = plan.status, world.job.watching.spares
+    status, desired = plan.status, world.job.watchdog_config.spares
     if not (desired or world.spares or status.spares):
         return plan
     is_stopping = status.state in INACTIVE_STATES
     ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{desired}" if desired and not is_stopping else None
-    status = changed(status, spares=ready)
+    status = update_status(status, spares=ready)
     if is_stopping or not status.ranks_started:
         return replace(plan, status=status)
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
     surplus = [pod for pod in world.spares if pod not in usable[:desired]]
     actions: list[Action] = [
-        DeletePod(name=pod.name, uid=pod.uid, why="the spare is unusable or no longer needed") for pod in surplus
+        DeletePod(name=pod.name, uid=pod.uid, message="the spare is unusable or no longer needed") for pod in surplus
     ]
-    missing = 0 if world.refused or _is_in_recreate_delay(world) else max(0, desired - len(usable))
+    missing = 0 if world.pod_rejection or _is_in_recreate_delay(world) else max(0, desired - len(usable))
     if missing:
         first = status.next_incarnation
         actions += [CreatePod(slot=SPARE, incarnation=first + index) for index in range(missing)]
-        actions += [DeletePod(name=pod.name, uid=pod.uid, why="it has terminated") for pod in list_obsolete_pods(world)]
-        status = changed(status, next_incarnation=first + missing)
+        actions += [
+            DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)
+        ]
+        status = update_status(status, next_incarnation=first + missing)
     return replace(plan, status=status, actions=(*plan.actions, *actions))
 
 
@@ -80,8 +82,8 @@ def check_spares(world: World, status: JobStatus) -> Notice:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
         return Notice()
-    if len(world.spares) < world.job.watching.spares and world.refused:
-        return Notice(join_sentences(f"Cannot create a spare pod: {world.refused}"))
+    if len(world.spares) < world.job.watchdog_config.spares and world.pod_rejection:
+        return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
     pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:
         return Notice()
@@ -90,7 +92,7 @@ def check_spares(world: World, status: JobStatus) -> Notice:
         return Notice(message)
     # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
     findings = (f"{pod.name}/{Reason.UNSCHEDULABLE}",)
-    reported = held(status, ConditionKind.SPARE_NOT_READY)
+    reported = find_active_condition(status, ConditionKind.SPARE_NOT_READY)
     if reported is not None and reported.findings == findings:
         message = reported.message
     return Notice(message, findings=findings)
@@ -102,7 +104,7 @@ def _describe_problem(world: World, pod: Pod) -> str:
         reason, message = explain_pending_pod(world, pod)
         may_scale_up = reason is Reason.UNSCHEDULABLE and pod_age_seconds(world, pod) < AUTOSCALER_GRACE_SECONDS
         return message if reason in ACTION_REQUIRED_REASONS and not may_scale_up else ""
-    problem = unusable(agent.report)
+    problem = describe_unusable_pod(agent.report)
     return f"pod {pod.name} cannot be used: {problem}" if problem else ""
 
 
@@ -132,12 +134,12 @@ def _is_ready(world: World, pod: Pod) -> bool:
 def _needs_replacement(world: World, pod: Pod) -> bool:
     """Return whether a spare is on an excluded or terminating node, or is bound to another operator installation."""
     node = world.nodes.get(pod.node or "")
-    must_move = pod.node in world.job.keeps_off or (node is not None and bool(node.leaving))
-    return must_move or (pod.hub != world.hub and pod.uid not in world.agents)
+    must_move = pod.node in world.job.excluded_nodes or (node is not None and bool(node.termination_taint))
+    return must_move or (pod.server_identity != world.server_identity and pod.uid not in world.agents)
 
 
 def _is_in_recreate_delay(world: World) -> bool:
     return any(
-        pod.slot == SPARE and not pod.alive and pod_age_seconds(world, pod) < RECREATE_DELAY_SECONDS
+        pod.slot == SPARE and not pod.active and pod_age_seconds(world, pod) < RECREATE_DELAY_SECONDS
         for pod in world.pods
     )

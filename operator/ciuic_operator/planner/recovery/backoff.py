@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, CorrelatedFailure, JobStatus, RestartBackoff, State
 from ciuic_operator.core.backoff import backoff_seconds
-from ciuic_operator.core.model import Fleet, Job, Plan, World
-from ciuic_operator.core.plan_builders import say
-from ciuic_operator.core.status import changed, has_made_progress, parse_time, seconds_since, timestamp
-from ciuic_operator.diagnosis.faults import JUDGED, Fault
+from ciuic_operator.core.model import Job, NamespaceHealth, Plan, World
+from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.faults import INFERRED_REASONS, Fault
 from ciuic_operator.planner.messages import join_sentences
 
 MIN_FAILED_JOBS = 5
@@ -34,7 +34,7 @@ def apply_backoff(world: World, fault: Fault) -> Plan | None:
     A disruption such as an eviction ends crash-loop backoff, so that the terminating pod can upload its snapshot.
     """
     backoff = world.job.status.backoff
-    if backoff is not None and backoff.repeated_failure and not fault.counted:
+    if backoff is not None and backoff.repeated_failure and not fault.counts_toward_limit:
         return None
     backoff = backoff or _start_backoff(world, fault)
     return _wait_for_backoff(world, fault, backoff) if backoff is not None else None
@@ -53,7 +53,7 @@ def apply_crash_loop_backoff(world: World, fault: Fault) -> Plan | None:
 
 def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Plan | None:
     job, status = world.job, world.job.status
-    is_requested = bool(job.restart_asked) and job.restart_asked != status.handled_restart_request
+    is_requested = bool(job.restart_request) and job.restart_request != status.handled_restart_request
     if is_requested or not job.watchdog:
         return None
     remaining_seconds, is_new = (parse_time(backoff.until) - world.now).total_seconds(), status.backoff is None
@@ -63,8 +63,8 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
     reason, message = Reason.CORRELATED_FAILURE, join_sentences(explanation, fault.message)
     if backoff.repeated_failure:
         reason, message = fault.reason, join_sentences(fault.message, explanation)
-    status = changed(status, backoff=backoff)
-    return say(
+    status = update_status(status, backoff=backoff)
+    return make_plan(
         world, status, State.RESTARTING, reason, message, urgent=is_new, warning=True, recheck_after=remaining_seconds
     )
 
@@ -74,7 +74,7 @@ def is_correlated(world: World, fault: Fault) -> bool:
     status = world.job.status
     if status.backoff is not None and status.backoff.exempt_from_limit:
         return True
-    is_single_disruption = not fault.counted and fault.nodes < 2
+    is_single_disruption = not fault.counts_toward_limit and fault.nodes < 2
     if is_single_disruption or not has_made_progress(status) or _remaining_backoff_seconds(world) <= 0:
         return False
     return _many_jobs_fail(world) or _is_recurrence(world)
@@ -92,19 +92,19 @@ def record_correlated_failure(world: World, status: JobStatus) -> JobStatus:
     record = CorrelatedFailure(
         backoff_seconds=_used_backoff_seconds(world) + seconds,
         last_restart_time=timestamp(world.now),
-        step=world.reached,
+        step=world.current_step,
     )
-    return changed(status, correlated_failure=record)
+    return update_status(status, correlated_failure=record)
 
 
-def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, Fleet]:
+def count_failing_jobs(jobs: Iterable[Job], now: datetime) -> dict[str, NamespaceHealth]:
     """Count the active and the recently failed jobs of each namespace."""
     active = [job for job in jobs if job.status.attempt > 0 and job.status.state not in (*TERMINAL, State.SUSPENDED)]
     totals = Counter(job.namespace for job in active)
     failing = Counter(
         job.namespace for job in active if has_made_progress(job.status) and _failed_recently(job.status, now)
     )
-    return {namespace: Fleet(jobs=total, failing=failing[namespace]) for namespace, total in totals.items()}
+    return {namespace: NamespaceHealth(jobs=total, failing=failing[namespace]) for namespace, total in totals.items()}
 
 
 def _failed_recently(status: JobStatus, now: datetime) -> bool:
@@ -122,7 +122,7 @@ def _failed_recently(status: JobStatus, now: datetime) -> bool:
 def _is_recurrence(world: World) -> bool:
     # Backoff spreads the restarts out, so during a long outage the jobs no longer fail within the same minute.
     record = world.job.status.correlated_failure
-    if record is None or world.reached > record.step:
+    if record is None or world.current_step > record.step:
         return False
     return seconds_since(record.last_restart_time, world.now) <= RECURRENCE_SECONDS
 
@@ -133,10 +133,10 @@ def _used_backoff_seconds(world: World) -> int:
     if record is None:
         return 0
     failed_at = parse_time(job.status.backoff.since) if job.status.backoff and job.status.backoff.since else world.now
-    reset_seconds = max(job.watching.restarts.window_seconds, RECURRENCE_SECONDS)
+    reset_seconds = max(job.watchdog_config.restarts.window_seconds, RECURRENCE_SECONDS)
     has_expired = seconds_since(record.last_restart_time, failed_at) > reset_seconds
     # A custom script does not have to report steps.
-    has_progressed = world.reached > record.step or job.spec.training is None
+    has_progressed = world.current_step > record.step or job.spec.training is None
     return 0 if has_expired and has_progressed else record.backoff_seconds
 
 
@@ -145,17 +145,17 @@ def _remaining_backoff_seconds(world: World) -> int:
 
 
 def _start_backoff(world: World, fault: Fault) -> RestartBackoff | None:
-    window_seconds, earlier_failures = world.job.watching.restarts.window_seconds, 0
+    window_seconds, earlier_failures = world.job.watchdog_config.restarts.window_seconds, 0
     for entry in reversed(world.job.status.failure_history):
         if not entry.correlated or seconds_since(entry.at, world.now) > window_seconds:
             break
         earlier_failures += 1
     seconds = round(backoff_seconds(earlier_failures, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
     # The first restart is immediate, except for stalled ranks: they may resume when the shared cause is resolved.
-    if is_correlated(world, fault) and (earlier_failures or fault.reason in JUDGED):
+    if is_correlated(world, fault) and (earlier_failures or fault.reason in INFERRED_REASONS):
         explanation = "the job failed again after a correlated failure in its namespace"
         if _many_jobs_fail(world):
-            explanation = f"{world.fleet.failing} of {world.fleet.jobs} jobs in the namespace failed within a minute"
+            explanation = f"{world.namespace_health.failing} of {world.namespace_health.jobs} jobs in the namespace failed within a minute"
         return _make_backoff(world, min(seconds, _remaining_backoff_seconds(world)), explanation, free=True)
     if fault.nodes > 1 and earlier_failures and world.max_correlated_backoff_seconds:
         explanation = f"{fault.nodes} nodes of the job failed at the same time again"
@@ -173,4 +173,4 @@ def _make_backoff(
 
 
 def _many_jobs_fail(world: World) -> bool:
-    return world.fleet.failing >= max(MIN_FAILED_JOBS, MIN_FAILED_FRACTION * world.fleet.jobs)
+    return world.namespace_health.failing >= max(MIN_FAILED_JOBS, MIN_FAILED_FRACTION * world.namespace_health.jobs)

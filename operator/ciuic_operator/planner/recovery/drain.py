@@ -9,8 +9,8 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import RECONNECT_SECONDS, DeletePod, Plan, World
-from ciuic_operator.core.plan_builders import say
-from ciuic_operator.diagnosis.faults import EVICTIONS, is_ending
+from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.diagnosis.faults import EVICTIONS, received_sigterm
 from ciuic_operator.planner.checkpoints.flush import find_unsaved_snapshot
 from ciuic_operator.planner.messages import format_count
 from ciuic_operator.pods.builder import grace_seconds
@@ -22,10 +22,10 @@ STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
 def drain_terminating_nodes(world: World) -> Plan | None:
     """Gracefully delete pods on nodes with a termination taint, because such a node may shut down without evicting them."""
     status = world.job.status
-    if not world.job.ends_living_ranks(Detector.NODE_TERMINATION):
+    if not world.job.restarts_on(Detector.NODE_TERMINATION):
         return None
-    taints = {name: node.leaving for name, node in world.nodes.items() if node.leaving}
-    draining = [(pod, taints[pod.node]) for pod in world.current.values() if pod.node in taints] if taints else []
+    taints = {name: node.termination_taint for name, node in world.nodes.items() if node.termination_taint}
+    draining = [(pod, taints[pod.node]) for pod in world.current_pods.values() if pod.node in taints] if taints else []
     if not draining:
         return None
     if find_unsaved_snapshot(world) is not None and _is_starting(world):
@@ -34,10 +34,12 @@ def drain_terminating_nodes(world: World) -> Plan | None:
     others = f" and {format_count(len(draining) - 1, 'other pod')}" if len(draining) > 1 else ""
     message = f"Node {pod.node} is about to be terminated (taint {taint}). Draining pod {pod.name}{others} with a final checkpoint."
     actions = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, why=f"its node is about to be terminated (taint {taint})")
+        DeletePod(name=pod.name, uid=pod.uid, message=f"its node is about to be terminated (taint {taint})")
         for pod, taint in draining
     )
-    return say(world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0)
+    return make_plan(
+        world, status, status.state, Reason.DRAINING, message, actions=actions, urgent=True, recheck_after=1.0
+    )
 
 
 def _is_starting(world: World) -> bool:
@@ -60,12 +62,12 @@ def describe_drain_wait(world: World) -> str:
         for pod in world.pods
         if pod.slot in range(job.spec.nodes)
         and pod.uid in world.agents
-        and (pod.deleting or pod.status_reason in EVICTIONS or is_ending(world, pod))
+        and (pod.deleting or pod.status_reason in EVICTIONS or received_sigterm(world, pod))
         and world.agents[pod.uid].fresh
     }
-    agents = {**terminating, **world.heard}
+    agents = {**terminating, **world.slot_agents}
     ranks = [rank for agent in agents.values() for rank in agent.report.ranks]
-    if not terminating and len(world.heard) == job.spec.nodes:
+    if not terminating and len(world.slot_agents) == job.spec.nodes:
         return ""  # No pod is terminating, so no snapshot is at risk.
     for agent in agents.values():
         report = agent.report
@@ -91,7 +93,7 @@ def describe_drain_wait(world: World) -> str:
 
 def _is_reconnecting(world: World) -> bool:
     """Return whether any running pod, including a terminating one, has yet to reconnect after an operator restart."""
-    newest = (pod for slot, pod in world.newest.items() if slot in range(world.job.spec.nodes))
-    return world.hub_started_seconds_ago < RECONNECT_SECONDS and any(
+    newest = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.spec.nodes))
+    return world.server_uptime_seconds < RECONNECT_SECONDS and any(
         pod.phase == "Running" and pod.uid not in world.agents for pod in newest
     )

@@ -17,12 +17,17 @@ from ciuic_api.status.job import (
     State,
 )
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, FailureKind
-from ciuic_operator.core.goodput import moment
+from ciuic_operator.core.goodput import format_timestamp
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
-from ciuic_operator.core.plan_builders import fail, keep_state, next_attempt, say
-from ciuic_operator.core.status import changed, has_made_progress, seconds_since, timestamp
-from ciuic_operator.diagnosis.faults import Fault, faults
-from ciuic_operator.diagnosis.heartbeats import LOST_SECONDS, SILENT_SECONDS, Lost, lost_pods
+from ciuic_operator.core.plan_builders import fail_job, keep_state, make_plan, next_attempt
+from ciuic_operator.core.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.diagnosis.faults import Fault, find_faults
+from ciuic_operator.diagnosis.heartbeats import (
+    HEARTBEAT_TIMEOUT_SECONDS,
+    SUSPECT_AFTER_SECONDS,
+    PodOutage,
+    find_lost_pods,
+)
 from ciuic_operator.planner.failure_history import list_crash_loop_candidates, prune_history
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
@@ -45,16 +50,16 @@ POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAI
 def handle_failure(world: World) -> Plan | None:
     """Restart all ranks when any rank or pod fails. With ZeRO-3, every rank holds a shard of the training state."""
     status = world.job.status
-    detected = faults(world)
+    detected = find_faults(world)
     if not detected:
         return None
     only_ranks_failed = all(fault.rank is not None for fault in detected)
-    if only_ranks_failed and (lost := lost_pods(world, SILENT_SECONDS)):
+    if only_ranks_failed and (lost := find_lost_pods(world, SUSPECT_AFTER_SECONDS)):
         return restart_or_fail(world, status, make_lost_pod_fault(lost))
     if only_ranks_failed and _is_root_cause_pending(world, detected):
         return keep_state(world)
     if message := describe_drain_wait(world):
-        return say(world, status, status.state, Reason.DRAINING, message, recheck_after=1.0)
+        return make_plan(world, status, status.state, Reason.DRAINING, message, recheck_after=1.0)
     return restart_or_fail(world, status, _select_root_cause(world, detected))
 
 
@@ -63,21 +68,21 @@ def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
 
     Ranks also fail when a peer is lost or evicted. A missed heartbeat or an unexplained stop signal suggests such a cause.
     """
-    if lost_pods(world, MISSED_HEARTBEAT_SECONDS):
+    if find_lost_pods(world, MISSED_HEARTBEAT_SECONDS):
         return True
     failure_age_seconds = max(fault.seconds_ago for fault in detected)
-    has_older_report = any(agent.heard_seconds_ago > failure_age_seconds for agent in world.heard.values())
+    has_older_report = any(agent.heartbeat_age_seconds > failure_age_seconds for agent in world.slot_agents.values())
     if (
         has_older_report
         and failure_age_seconds < ROOT_CAUSE_WAIT_SECONDS
         and detected[0].kind is FailureKind.PEER_FAILED
     ):
         return True
-    for slot in world.current:
-        agent = world.heard.get(slot)
-        if agent is None and world.hub_started_seconds_ago < RECONNECT_SECONDS:
+    for slot in world.current_pods:
+        agent = world.slot_agents.get(slot)
+        if agent is None and world.server_uptime_seconds < RECONNECT_SECONDS:
             return True
-        if agent is not None and not agent.connected and agent.heard_seconds_ago < ROOT_CAUSE_WAIT_SECONDS:
+        if agent is not None and not agent.connected and agent.heartbeat_age_seconds < ROOT_CAUSE_WAIT_SECONDS:
             return True
     stopped = [
         rank.stalled_seconds
@@ -93,7 +98,7 @@ def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
 
 def handle_restart_request(world: World) -> Plan | None:
     """Restart the ranks when the user requests it, even if the watchdog is disabled."""
-    status, request = world.job.status, world.job.restart_asked
+    status, request = world.job.status, world.job.restart_request
     if not request or request == status.handled_restart_request:
         return None
     message = f"A manual restart was requested ({request})."
@@ -103,7 +108,7 @@ def handle_restart_request(world: World) -> Plan | None:
 
 def fail_without_retry(world: World, fault: Fault, message: str) -> Plan:
     """Record a non-retryable fault and fail the job."""
-    return fail(world, _record_failure(world, world.job.status, fault), fault.reason, join_sentences(message))
+    return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, join_sentences(message))
 
 
 def _select_root_cause(world: World, detected: list[Fault]) -> Fault:
@@ -125,7 +130,7 @@ def _mark_simultaneous(cause: Fault, nodes: Set[str | None]) -> Fault:
     return replace(cause, node=None, nodes=len(nodes), message=message)
 
 
-def make_lost_pod_fault(lost: tuple[Lost, ...]) -> Fault:
+def make_lost_pod_fault(lost: tuple[PodOutage, ...]) -> Fault:
     """Build the fault for pods whose heartbeats reach neither the operator nor their peers."""
     pod, seconds = lost[0].pod, lost[0].seconds
     subject = f"Pod {pod.name} (slot {pod.slot}, node {pod.node or 'none'})"
@@ -136,7 +141,7 @@ def make_lost_pod_fault(lost: tuple[Lost, ...]) -> Fault:
         message=f"{subject} has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
         fingerprint=str(Reason.POD_LOST),
         seconds_ago=seconds,
-        known_seconds_ago=max(0.0, seconds - LOST_SECONDS),
+        reported_seconds_ago=max(0.0, seconds - HEARTBEAT_TIMEOUT_SECONDS),
     )
     return _mark_simultaneous(cause, {entry.pod.node for entry in lost})
 
@@ -152,9 +157,9 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     if job.status.backoff is not None:  # Backoff must not count as detection time.
         waited = seconds_since(job.status.backoff.since, world.now)
         since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
-        fault = replace(fault, seconds_ago=since, known_seconds_ago=max(fault.known_seconds_ago, waited))
-    fault, status = replace(fault, free=is_correlated(world, fault)), changed(status, backoff=None)
-    if fault.free:
+        fault = replace(fault, seconds_ago=since, reported_seconds_ago=max(fault.reported_seconds_ago, waited))
+    fault, status = replace(fault, correlated=is_correlated(world, fault)), update_status(status, backoff=None)
+    if fault.correlated:
         status = record_correlated_failure(world, status)
     status = _record_failure(world, status, fault)
     if not job.watchdog:
@@ -163,7 +168,7 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
             "The job is not restarted because the watchdog is disabled. To enable automatic restarts, delete the job and"
             ' apply it again with the label ciuic.io/watchdog: "true".',
         )
-        return fail(world, status, Reason.WATCHDOG_OFF, message)
+        return fail_job(world, status, Reason.WATCHDOG_OFF, message)
     if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:
         return failure_plan
     if (
@@ -174,35 +179,35 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     status, excluded, note = decide_exclusion(world, status, fault)
     if excluded and status.last_failure is not None:
         fault = replace(fault, message=join_sentences(fault.message, note))
-        status = changed(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
+        status = update_status(status, last_failure=status.last_failure.model_copy(update={"message": fault.message}))
     return _begin_restart(world, status, fault)
 
 
 def enforce_restart_limits(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     """Fail a job that is in a crash loop or over its restart limit. `status` must already have `fault` recorded."""
     if loop := _describe_crash_loop(world, status):
-        return fail(world, status, Reason.CRASH_LOOP, join_sentences(f"The job failed {loop}.", fault.message))
-    restarts = world.job.watching.restarts
-    if fault.counted and status.budget is not None and status.budget.used > restarts.max:
+        return fail_job(world, status, Reason.CRASH_LOOP, join_sentences(f"The job failed {loop}.", fault.message))
+    restarts = world.job.watchdog_config.restarts
+    if fault.counts_toward_limit and status.budget is not None and status.budget.used > restarts.max:
         message = join_sentences(
             f"The job needed more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s.",
             fault.message,
         )
-        return fail(world, status, Reason.RESTART_LIMIT_EXCEEDED, message)
+        return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, message)
     return None
 
 
 def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
     counts = status.restarts
-    if not fault.counted:
+    if not fault.counts_toward_limit:
         kind = "disruption"
     elif fault.reason in HARDWARE_REASONS:
         kind = "hardware"
     else:
         kind = "software"
     updates = {"total": counts.total + 1, kind: getattr(counts, kind) + 1}
-    status = changed(next_attempt(world, status), restarts=counts.model_copy(update=updates))
-    plan = say(
+    status = update_status(next_attempt(world, status), restarts=counts.model_copy(update=updates))
+    plan = make_plan(
         world,
         status,
         State.RESTARTING,
@@ -212,28 +217,28 @@ def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
         warning=True,
         recheck_after=0.0,
     )
-    return replace(plan, status=changed(plan.status, announces_restart=True))
+    return replace(plan, status=update_status(plan.status, announces_restart=True))
 
 
 def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     """Add a fault to the failure history and, unless it is exempt, count it toward the restart limit."""
     now = timestamp(world.now)
-    decide_milliseconds = round(1000 * min(fault.known_seconds_ago, fault.seconds_ago))
+    decide_milliseconds = round(1000 * min(fault.reported_seconds_ago, fault.seconds_ago))
     detect_milliseconds = round(1000 * fault.seconds_ago) - decide_milliseconds
     entry = FailureRecord(
         at=now,
         reason=str(fault.reason),
         fingerprint=fault.fingerprint[:FINGERPRINT_MAX],  # It is compared with persisted fingerprints.
         kind=fault.kind,
-        counts_toward_limit=fault.counted,
-        correlated=fault.free or fault.nodes > 1,
-        step=world.reached,
+        counts_toward_limit=fault.counts_toward_limit,
+        correlated=fault.correlated or fault.nodes > 1,
+        step=world.current_step,
         slot=fault.slot,
         rank=fault.rank,
         node=fault.node,
         incarnation=fault.incarnation,
         attempt=status.attempt,
-        failed_at=moment(world.now - timedelta(seconds=fault.seconds_ago)),
+        failed_at=format_timestamp(world.now - timedelta(seconds=fault.seconds_ago)),
         stages=Stages(detect=detect_milliseconds, decide=decide_milliseconds),
     )
     failure = Failure(
@@ -244,26 +249,26 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         node=fault.node,
         at=now,
         attempt=status.attempt,
-        diagnostics_uri=fault.evidence,
+        diagnostics_uri=fault.diagnostics_uri,
         detected_seconds=detect_milliseconds // 1000,
     )
     history, previous = status.failure_history, status.last_failure
     if history and previous is not None and previous.diagnostics_uri is not None:
         history = (*history[:-1], history[-1].model_copy(update={"diagnostics_uri": previous.diagnostics_uri}))
-    status = changed(status, last_failure=failure, failure_history=prune_history((*history, entry)))
+    status = update_status(status, last_failure=failure, failure_history=prune_history((*history, entry)))
     if fault.checkpoint is not None:
         quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.message)
-        status = changed(status, quarantined=(*status.quarantined, quarantined))
-    return count_restart(world, status) if fault.counted else status
+        status = update_status(status, quarantined=(*status.quarantined, quarantined))
+    return count_restart(world, status) if fault.counts_toward_limit else status
 
 
 def count_restart(world: World, status: JobStatus) -> JobStatus:
     """Count one more restart and forget those that have left the sliding window."""
-    window_seconds = world.job.watching.restarts.window_seconds
+    window_seconds = world.job.watchdog_config.restarts.window_seconds
     times = status.budget.times if status.budget is not None else ()
     # A time in the future means that the clock was set back. Its real age is unknown, so it does not count.
     recent = [time for time in times if 0 <= seconds_since(time, world.now) <= window_seconds]
-    return changed(status, budget=RestartBudget(times=(*recent, timestamp(world.now))))
+    return update_status(status, budget=RestartBudget(times=(*recent, timestamp(world.now))))
 
 
 def _describe_crash_loop(world: World, status: JobStatus) -> str:
@@ -282,7 +287,7 @@ def _needs_crash_loop_backoff(world: World, status: JobStatus, fault: Fault) -> 
 
     A job that has never made progress gets no backoff, so that its user sees the error quickly.
     """
-    may_be_transient = fault.counted and fault.reason not in NO_BACKOFF_REASONS
+    may_be_transient = fault.counts_toward_limit and fault.reason not in NO_BACKOFF_REASONS
     return (
         may_be_transient
         and has_made_progress(status)
@@ -300,6 +305,6 @@ def _describe_repeated_failures(world: World, status: JobStatus, count: int, ide
     if world.job.spec.training is not None:
         return f"{count} times without progress past step {recent[0].step}"
     # A custom script may not report progress, so only failures in quick succession count as a crash loop.
-    window_seconds = world.job.watching.restarts.window_seconds
+    window_seconds = world.job.watchdog_config.restarts.window_seconds
     is_close = identical and seconds_since(recent[0].at, world.now) <= window_seconds
     return f"{count} times in {window_seconds} s" if is_close else ""

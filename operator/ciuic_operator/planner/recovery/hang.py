@@ -15,11 +15,18 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import AgentState, Diagnostics, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import say
-from ciuic_operator.core.status import changed, held, seconds_since, timestamp, with_condition, without
+from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.status import (
+    find_active_condition,
+    remove_condition,
+    seconds_since,
+    timestamp,
+    transition_condition,
+    update_status,
+)
 from ciuic_operator.diagnosis import gpu_faults, hang_attribution
-from ciuic_operator.diagnosis.faults import Fault, broken_gpus
-from ciuic_operator.diagnosis.heartbeats import cut
+from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
+from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import restart_or_fail
@@ -47,7 +54,7 @@ def find_stall(world: World) -> Stall | None:
 
     One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
     """
-    status, agents = world.job.status, world.heard
+    status, agents = world.job.status, world.slot_agents
     if len(agents) < world.job.spec.nodes:
         return None
     stall: Stall | None = None
@@ -60,7 +67,7 @@ def find_stall(world: World) -> Stall | None:
         for rank in report.ranks:
             if rank.exit_code == 0:
                 continue
-            timeout = world.limit_seconds(rank.phase)
+            timeout = world.phase_timeout_seconds(rank.phase)
             if rank.exit_code is not None or rank.stalled_seconds < timeout:
                 return None
             if stall is None or rank.stalled_seconds / timeout < stall.seconds / stall.limit_seconds:
@@ -70,21 +77,23 @@ def find_stall(world: World) -> Stall | None:
 
 def may_still_be_stalled(world: World) -> bool:
     """Return whether a known stall may be continuing: some reports are late, and none of the others shows progress."""
-    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.heard.values()):
+    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.slot_agents.values()):
         return False
-    ranks = [rank for agent in world.heard.values() if agent.fresh for rank in agent.report.ranks]
-    return all(rank.exit_code == 0 or rank.stalled_seconds >= world.limit_seconds(rank.phase) for rank in ranks)
+    ranks = [rank for agent in world.slot_agents.values() if agent.fresh for rank in agent.report.ranks]
+    return all(rank.exit_code == 0 or rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase) for rank in ranks)
 
 
 def seconds_until_stall(world: World) -> float:
     """Return a lower bound on the seconds until a stall could be detected."""
-    for agent in world.heard.values():
+    for agent in world.slot_agents.values():
         if not agent.fresh:
             return math.inf
         for rank in agent.report.ranks:
             if rank.exit_code is not None:
                 continue
-            remaining_seconds = world.limit_seconds(rank.phase) - rank.stalled_seconds - agent.heard_seconds_ago
+            remaining_seconds = (
+                world.phase_timeout_seconds(rank.phase) - rank.stalled_seconds - agent.heartbeat_age_seconds
+            )
             if remaining_seconds > 0:
                 return remaining_seconds
     return 0.0
@@ -101,7 +110,9 @@ def handle_hang(world: World) -> Plan | None:
             world,
             status,
             replace(
-                gpu_fault, known_seconds_ago=known_seconds, evidence=select_diagnostics_uri(diagnostics, gpu_fault.slot)
+                gpu_fault,
+                reported_seconds_ago=known_seconds,
+                diagnostics_uri=select_diagnostics_uri(diagnostics, gpu_fault.slot),
             ),
         )
     stall = find_stall(world)
@@ -110,7 +121,7 @@ def handle_hang(world: World) -> Plan | None:
     status, job = world.job.status, world.job
     summary = (
         f"No rank has made progress for {int(stall.seconds)} s (phase {stall.phase}, timeout {int(stall.limit_seconds)} s,"
-        f" step {world.reached})."
+        f" step {world.current_step})."
     )
     status, diagnostics = collect_diagnostics(world)
     if diagnostics is None:
@@ -120,7 +131,7 @@ def handle_hang(world: World) -> Plan | None:
     fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
     if fault is None and _is_storage_outage(world, stacks, suspect):
         message = (
-            f"No rank has made progress since step {world.reached} because ranks are waiting for data files."
+            f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
             " Check the storage. Training continues when it responds."
         )
         return _report_stall(world, status, message)
@@ -133,28 +144,28 @@ def handle_hang(world: World) -> Plan | None:
         return _report_stall(
             world, status, f"{fault.message} The job is not restarted because the watchdog is disabled.", fault
         )
-    if not job.ends_living_ranks(Detector.HANG):
+    if not job.restarts_on(Detector.HANG):
         message = f"{fault.message} The job is not restarted because the watchdog's mode for hangs is Notify."
         return _report_stall(world, status, message, fault)
     known_seconds = seconds_since(status.diagnostics_request_time, world.now)
     uri = select_diagnostics_uri(diagnostics, fault.slot)
-    fault = replace(fault, seconds_ago=stall.seconds, known_seconds_ago=known_seconds, evidence=uri)
+    fault = replace(fault, seconds_ago=stall.seconds, reported_seconds_ago=known_seconds, diagnostics_uri=uri)
     return restart_or_fail(world, status, fault)
 
 
 def _find_stalled_gpu_fault(world: World) -> Fault | None:
     """Find a broken GPU in a pod with a stalled rank. That rank cannot recover, so the other ranks' timeouts are ignored."""
     job = world.job
-    if not job.ends_living_ranks(Detector.GPU_FAULT):
+    if not job.restarts_on(Detector.GPU_FAULT):
         return None
-    for fault in broken_gpus(world):
+    for fault in find_gpu_faults(world):
         ranks = world.reports[fault.slot].ranks if fault.slot is not None else ()
         running = (rank for rank in ranks if rank.exit_code is None)
         stall_seconds = [
-            rank.stalled_seconds for rank in running if rank.stalled_seconds >= world.limit_seconds(rank.phase)
+            rank.stalled_seconds for rank in running if rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase)
         ]
-        if stall_seconds or world.quiet_seconds >= gpu_faults.QUIET_SECONDS:
-            return replace(fault, seconds_ago=max(stall_seconds, default=world.quiet_seconds))
+        if stall_seconds or world.inactive_seconds >= gpu_faults.NO_OUTPUT_TIMEOUT_SECONDS:
+            return replace(fault, seconds_ago=max(stall_seconds, default=world.inactive_seconds))
     return None
 
 
@@ -166,7 +177,7 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
     status = world.job.status
     if status.diagnostics_request_time is None:
         number = status.diagnostics_request_id + 1
-        return changed(status, diagnostics_request_id=number, diagnostics_request_time=timestamp(world.now)), None
+        return update_status(status, diagnostics_request_id=number, diagnostics_request_time=timestamp(world.now)), None
     request = (status.attempt, status.diagnostics_request_id)
     bundles = {
         slot: report.diagnostics
@@ -192,7 +203,9 @@ def wait_for_diagnostics(world: World, status: JobStatus, summary: str) -> Plan:
     """Build a plan that persists the diagnostics request and waits for the stack traces."""
     is_new = status.diagnostics_request_id != world.job.status.diagnostics_request_id
     message = join_sentences(summary, "Collecting stack traces.")
-    return say(world, status, status.state, Reason.STALLED, message, urgent=is_new, warning=True, recheck_after=1.0)
+    return make_plan(
+        world, status, status.state, Reason.STALLED, message, urgent=is_new, warning=True, recheck_after=1.0
+    )
 
 
 def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | None = None) -> Plan:
@@ -200,42 +213,50 @@ def _report_stall(world: World, status: JobStatus, message: str, fault: Fault | 
     reason, details = Reason.STALLED, {}
     if fault is not None:
         reason, details = fault.reason, {"slot": fault.slot, "rank": fault.rank, "node": fault.node}
-        previous = held(status, ConditionKind.STALLED)
+        previous = find_active_condition(status, ConditionKind.STALLED)
         if previous is not None and previous.reason == Reason.STALLED:  # The cause is now known, so report it again.
-            status, details = without(status, previous), details | {"diagnostics_uri": previous.diagnostics_uri}
-    status = with_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **details)
-    return say(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
+            status, details = (
+                remove_condition(status, previous),
+                details | {"diagnostics_uri": previous.diagnostics_uri},
+            )
+    status = transition_condition(status, ConditionKind.STALLED, True, str(reason), message, world.now, **details)
+    return make_plan(world, status, status.state, Reason.STALLED, message, warning=True, recheck_after=5.0)
 
 
-def _identify_suspect(world: World, stacks: list[Stack]) -> hang_attribution.Culprit | None:
+def _identify_suspect(world: World, stacks: list[Stack]) -> hang_attribution.Suspect | None:
     positions = {rank.rank: (rank.step, rank.micro_step) for report in world.reports.values() for rank in report.ranks}
-    return hang_attribution.named(stacks, positions)
+    return hang_attribution.find_suspect(stacks, positions)
 
 
-def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Culprit | None) -> bool:
+def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
     """Return whether a stall is caused by a data storage outage, which a restart cannot fix.
 
     A single blocked pod among several is not an outage. Custom scripts and jobs with an explicit data timeout are exempt.
     """
     spec = world.job.spec
-    if spec.training is None or world.job.watching.timeouts.data_seconds is not None:
+    if spec.training is None or world.job.watchdog_config.timeouts.data_seconds is not None:
         return False
-    if len({rank // spec.ranks_per_node for rank in hang_attribution.wait_for_storage(stacks)}) >= min(2, spec.nodes):
+    if len({rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}) >= min(
+        2, spec.nodes
+    ):
         return True
     ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)
     return suspect is None and all(rank.phase == Phase.DATA for rank in ranks)
 
 
-def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Culprit | None) -> Fault | None:
+def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault | None:
     """Attribute a stall to an unresponsive GPU driver, unless the suspect rank is in another pod."""
     job = world.job
-    if job.ends_living_ranks(Detector.HANG) and not job.ends_living_ranks(Detector.GPU_FAULT):
+    if job.restarts_on(Detector.HANG) and not job.restarts_on(Detector.GPU_FAULT):
         return None
     suspect_rank = suspect.rank if suspect is not None else None
     for slot, report in world.reports.items():
-        if (cause := gpu_faults.silent(report)) and suspect_rank in (None, *(rank.rank for rank in report.ranks)):
-            pod = world.current[slot]
-            message = join_sentences(summary, f"{cause} ({pod.place})")
+        if (cause := gpu_faults.describe_unresponsive_driver(report)) and suspect_rank in (
+            None,
+            *(rank.rank for rank in report.ranks),
+        ):
+            pod = world.current_pods[slot]
+            message = join_sentences(summary, f"{cause} ({pod.location})")
             return Fault(reason=Reason.GPU_FAULT, slot=slot, node=pod.node, message=message, fingerprint="gpu")
     return None
 
@@ -246,39 +267,39 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
     previous = [
         entry
         for entry in status.failure_history
-        if entry.reason == Reason.NETWORK_PARTITION and entry.step >= world.reached
+        if entry.reason == Reason.NETWORK_PARTITION and entry.step >= world.current_step
     ]
     # A partition that caused an earlier restart may be older than this stall.
-    partition = cut(world, stall.seconds, math.inf if previous else stall.limit_seconds)
+    partition = find_partition_for_stall(world, stall.seconds, math.inf if previous else stall.limit_seconds)
     if partition is None:
         return None
     fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, message="", fingerprint="partition")
-    pod = world.current[partition.alone] if partition.alone is not None else None
+    pod = world.current_pods[partition.isolated_slot] if partition.isolated_slot is not None else None
     tried = {entry.node for entry in previous if pod is not None and entry.slot == pod.slot}
     if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):
         # If moving the pod did not help or is not possible, no single node is blamed.
         names = " and ".join(
-            f"{entry.name} (node {entry.node})" for entry in map(world.current.__getitem__, partition.slots)
+            f"{entry.name} (node {entry.node})" for entry in map(world.current_pods.__getitem__, partition.slots)
         )
         return replace(fault, nodes=2, message=f"{summary} Pods {names} cannot reach each other.")
     message = f"{summary} Pod {pod.name} (node {pod.node}) is connected to the operator, but its peers cannot reach it."
     return replace(fault, slot=pod.slot, node=pod.node, message=message)
 
 
-def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Culprit | None) -> Fault:
+def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
     if suspect is None or suspect.rank is None:
-        cause = suspect.why if suspect is not None else "No suspect rank was identified."
-        fingerprint = f"Hang/{suspect.place if suspect is not None else 'unknown'}"
+        cause = suspect.explanation if suspect is not None else "No suspect rank was identified."
+        fingerprint = f"Hang/{suspect.location if suspect is not None else 'unknown'}"
         return Fault(reason=Reason.HANG, slot=None, message=join_sentences(summary, cause), fingerprint=fingerprint)
     slot = suspect.rank // world.job.spec.ranks_per_node
-    pod = world.current[slot]
+    pod = world.current_pods[slot]
     return Fault(
         reason=Reason.HANG,
         slot=slot,
         rank=suspect.rank,
         node=pod.node,
         message=join_sentences(
-            summary, f"Rank {suspect.rank} ({pod.place}) is blocking the other ranks: {suspect.why}"
+            summary, f"Rank {suspect.rank} ({pod.location}) is blocking the other ranks: {suspect.explanation}"
         ),
-        fingerprint=f"Hang/{suspect.place}",
+        fingerprint=f"Hang/{suspect.location}",
     )

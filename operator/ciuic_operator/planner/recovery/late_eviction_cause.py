@@ -7,9 +7,9 @@ toward the restart limit, so without this correction the job would be evicted an
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.plan_builders import say
-from ciuic_operator.core.status import changed
-from ciuic_operator.diagnosis.faults import pod_fault
+from ciuic_operator.core.plan_builders import make_plan
+from ciuic_operator.core.status import update_status
+from ciuic_operator.diagnosis.faults import classify_pod_fault
 from ciuic_operator.planner.messages import join_sentences
 
 from .failure_policy import count_restart, enforce_restart_limits
@@ -24,19 +24,19 @@ def reclassify_eviction(world: World) -> Plan | None:
     evicted = next((pod for pod in world.pods if pod.phase == "Failed" and pod.incarnation == entry.incarnation), None)
     if evicted is None:
         return None
-    fault = pod_fault(world, evicted.slot, evicted)
+    fault = classify_pod_fault(world, evicted.slot, evicted)
     if fault.reason is not Reason.STORAGE_EXCEEDED:
         return None
     message = join_sentences(fault.message)
     updates = {"reason": str(fault.reason), "fingerprint": fault.fingerprint, "counts_toward_limit": True}
     corrected: Failure = failure.model_copy(update={"reason": str(fault.reason), "message": message})
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
-    status = changed(
+    status = update_status(
         count_restart(world, status),
         failure_history=(*status.failure_history[:-1], entry.model_copy(update=updates)),
         last_failure=corrected,
         restarts=status.restarts.model_copy(update=counts),
     )
-    return enforce_restart_limits(world, status, fault) or say(
+    return enforce_restart_limits(world, status, fault) or make_plan(
         world, status, status.state, fault.reason, message, urgent=True, warning=True, recheck_after=0.0
     )

@@ -10,7 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.wire.messages import Rollback
 from ciuic_operator.core.model import Plan, World
-from ciuic_operator.core.status import changed
+from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.planner.checkpoints.selection import to_skipped_samples
 from ciuic_operator.planner.failure_history import ROLLBACKS_ALLOWED
@@ -41,7 +41,7 @@ def handle_divergence(world: World) -> Plan | None:
 
 
 def find_rollback_request(world: World) -> Rollback | None:
-    return next((report.rollback for report in world.running if report.rollback is not None), None)
+    return next((report.rollback for report in world.attempt_reports if report.rollback is not None), None)
 
 
 def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
@@ -51,7 +51,7 @@ def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
     pending = PendingRollback(
         to_step=request.to_step, skip=to_skipped_samples(request.skip) if request.skip is not None else None
     )
-    return changed(status, rollback=pending, rollbacks=status.rollbacks + 1)
+    return update_status(status, rollback=pending, rollbacks=status.rollbacks + 1)
 
 
 def _make_fault(reason: Reason, request: Rollback) -> Fault:
@@ -63,4 +63,4 @@ def _is_rollback_limit_reached(world: World) -> bool:
     status = world.job.status
     history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
     rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
-    return len(rollback_steps) == ROLLBACKS_ALLOWED and world.reached - rollback_steps[0] < PROGRESS_STEPS
+    return len(rollback_steps) == ROLLBACKS_ALLOWED and world.current_step - rollback_steps[0] < PROGRESS_STEPS

@@ -8,11 +8,16 @@ from ciuic_api.status.job import MAX_FINDINGS, TERMINAL, Failure, JobStatus, Sta
 from ciuic_api.wire.messages import RankWarning, WarningReason
 from ciuic_operator.core.model import EmitEvent, Plan, World
 from ciuic_operator.core.plan_builders import Notice, with_warning
-from ciuic_operator.core.status import held
-from ciuic_operator.diagnosis.gpu_faults import broken, degraded, silent
-from ciuic_operator.diagnosis.heartbeats import BACK_SECONDS, UNREACHABLE_SECONDS, apart, unheard_pods
-from ciuic_operator.diagnosis.log_rules import acts, said, unsaid
-from ciuic_operator.diagnosis.stragglers import told
+from ciuic_operator.core.status import find_active_condition
+from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
+from ciuic_operator.diagnosis.heartbeats import (
+    RECONNECT_GRACE_SECONDS,
+    UNREACHABLE_SECONDS,
+    find_disconnected_pods,
+    find_partition,
+)
+from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
+from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.planner.messages import join_sentences
 from ciuic_operator.planner.placement import spares
 from ciuic_operator.pods.builder import pod_template_hash
@@ -40,7 +45,7 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     plan = with_warning(world, plan, ConditionKind.SLOW_RANK, _check_straggler(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.NETWORK_PARTITION, _check_partition(world, plan.status))
     plan = with_warning(world, plan, ConditionKind.OPERATOR_MISMATCH, Notice(_describe_operator_mismatch(world)))
-    if not (plan.status.ranks_started and world.unheard and world.hub_started_seconds_ago <= UNREACHABLE_SECONDS):
+    if not (plan.status.ranks_started and world.unreported_pods and world.server_uptime_seconds <= UNREACHABLE_SECONDS):
         # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
         plan = with_warning(world, plan, ConditionKind.AGENT_UNREACHABLE, _check_heartbeats(world, plan))
     return _emit_diagnostics_events(world, plan)
@@ -51,7 +56,11 @@ def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
     before, after = world.job.status, plan.status
     sources = [
         (before.last_failure, after.last_failure, "the failure"),
-        (held(before, ConditionKind.STALLED), held(after, ConditionKind.STALLED), "the stall"),
+        (
+            find_active_condition(before, ConditionKind.STALLED),
+            find_active_condition(after, ConditionKind.STALLED),
+            "the stall",
+        ),
     ]
     for previous, current, subject in sources:
         if (
@@ -96,8 +105,12 @@ def _describe_ignored_spec(world: World) -> str:
 
 def _check_log_rules(world: World) -> Notice:
     """Report invalid log rules, and triggered rules whose action is only to notify."""
-    invalid = [rule for rule in world.job.watching.log_rules if rule.pattern_error]
-    triggered = [finding for finding in (*said(world), *unsaid(world)) if not acts(world.job, finding)]
+    invalid = [rule for rule in world.job.watchdog_config.log_rules if rule.pattern_error]
+    triggered = [
+        finding
+        for finding in (*find_matches(world), *find_missing_lines(world))
+        if not requires_action(world.job, finding)
+    ]
     messages = {
         f"{rule.name}/invalid": join_sentences(f"{rule.pattern_error}", "The rule is ignored.") for rule in invalid
     }
@@ -119,7 +132,7 @@ def _check_resource_pressure(world: World) -> Notice:
     if not affected:
         return Notice()
     slot, problems = affected[0]
-    pod = world.current[slot]
+    pod = world.current_pods[slot]
     others = " Other pods are also under resource pressure." if len(affected) > 1 else ""
     return Notice(f"Pod {pod.name} (node {pod.node or 'none'}) {', and '.join(problems)}.{others}", slot)
 
@@ -131,8 +144,12 @@ def _check_gpus(world: World) -> Notice:
     for slot, report in world.reports.items():
         if not report.gpu_faults:
             continue
-        pod = world.current[slot]
-        for severity, describe in (("broken", broken), ("degraded", degraded), ("unresponsive", silent)):
+        pod = world.current_pods[slot]
+        for severity, describe in (
+            ("broken", describe_failed_gpu),
+            ("degraded", describe_degraded_gpu),
+            ("unresponsive", describe_unresponsive_driver),
+        ):
             if description := describe(report):
                 messages[f"{pod.name}/{severity}"] = f"{description} (pod {pod.name}, node {pod.node or 'none'})"
                 slots.append(slot)
@@ -157,7 +174,7 @@ def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | N
 
 def _describe_precision(world: World, status: JobStatus) -> str:
     """Return the warning that the requested precision is unavailable. It is kept across a restart until training resumes."""
-    before = held(status, ConditionKind.PRECISION_UNAVAILABLE)
+    before = find_active_condition(status, ConditionKind.PRECISION_UNAVAILABLE)
     is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
     return _join_trainer_warnings(world, PRECISION_WARNINGS) or ("" if before is None or is_known else before.message)
 
@@ -165,15 +182,15 @@ def _describe_precision(world: World, status: JobStatus) -> str:
 def _check_straggler(world: World, status: JobStatus) -> Notice:
     """Report a sustained straggler. The first message is kept, so that new measurements do not emit more events."""
     straggler = status.slow_rank
-    description = told(straggler)
+    description = describe_straggler(straggler)
     if straggler is None or not description:
         return Notice()
-    before = held(status, ConditionKind.SLOW_RANK)
+    before = find_active_condition(status, ConditionKind.SLOW_RANK)
     if before is not None and before.rank == straggler.rank:
         return Notice(before.message, before.slot, before.rank)
     slot = straggler.rank // world.job.spec.ranks_per_node
-    pod = world.current.get(slot)
-    location = pod.place if pod is not None else f"slot {slot}"
+    pod = world.current_pods.get(slot)
+    location = pod.location if pod is not None else f"slot {slot}"
     message = (
         f"Rank {straggler.rank} ({location}) {description}. Stragglers are not replaced automatically."
         " To exclude its node, run `kubectl deepseek avoid-node`."
@@ -184,7 +201,7 @@ def _check_straggler(world: World, status: JobStatus) -> Notice:
 def _check_heartbeats(world: World, plan: Plan) -> Notice:
     """Report agents that stop sending heartbeats during training. The message omits counters so that it stays stable."""
     is_running = plan.status.ranks_started and plan.status.state not in TERMINAL
-    unreachable = unheard_pods(world) if is_running else []
+    unreachable = find_disconnected_pods(world) if is_running else []
     if not unreachable:
         return Notice()
     pod, others = unreachable[0], " and others" if len(unreachable) > 1 else ""
@@ -200,25 +217,36 @@ def _check_partition(world: World, status: JobStatus) -> Notice:
     """Report pods that cannot reach each other, without waiting for the much longer hang timeout."""
     if not status.ranks_started:
         return Notice()
-    before, partition = held(status, ConditionKind.NETWORK_PARTITION), apart(world, UNREACHABLE_SECONDS)
-    if before is not None and (partition is not None or world.silent):
+    before, partition = (
+        find_active_condition(status, ConditionKind.NETWORK_PARTITION),
+        find_partition(world, UNREACHABLE_SECONDS),
+    )
+    if before is not None and (partition is not None or world.stale_agents):
         return Notice(before.message, before.slot)  # Reporting a different pair would emit another event.
-    if partition is None or any(world.heard[slot].steady_seconds < BACK_SECONDS for slot in partition.slots):
+    if partition is None or any(
+        world.slot_agents[slot].stable_seconds < RECONNECT_GRACE_SECONDS for slot in partition.slots
+    ):
         return Notice()
-    names = " and ".join(f"{pod.name} (node {pod.node})" for pod in map(world.current.__getitem__, partition.slots))
+    names = " and ".join(
+        f"{pod.name} (node {pod.node})" for pod in map(world.current_pods.__getitem__, partition.slots)
+    )
     message = (
         f"Pods {names} have been unable to reach each other for more than a minute. Training may stall, and in-memory"
         " checkpoints are not replicated between them. Check whether a NetworkPolicy or firewall blocks the connection."
     )
-    return Notice(message, partition.alone)
+    return Notice(message, partition.isolated_slot)
 
 
 def _describe_operator_mismatch(world: World) -> str:
     """Describe the pods that this operator cannot monitor because they are bound to another installation."""
-    if not world.elsewhere:
+    if not world.other_operator_pods:
         return ""
-    addresses = ", ".join(sorted({pod.hub.partition("#")[0] or "an unknown address" for pod in world.elsewhere}))
-    names = ", ".join(pod.name for pod in world.elsewhere[:4]) + (", ..." if len(world.elsewhere) > 4 else "")
+    addresses = ", ".join(
+        sorted({pod.server_identity.partition("#")[0] or "an unknown address" for pod in world.other_operator_pods})
+    )
+    names = ", ".join(pod.name for pod in world.other_operator_pods[:4]) + (
+        ", ..." if len(world.other_operator_pods) > 4 else ""
+    )
     return (
         f"The agents of {names} are bound to another installation of the operator at {addresses}. Training continues, but"
         " failures are not detected. Suspend and resume the job to move it to this installation."

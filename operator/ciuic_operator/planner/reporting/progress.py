@@ -10,17 +10,17 @@ from ciuic_api.status.job import TERMINAL, Condition, Failure, JobStatus, Observ
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Report, Tier
 from ciuic_operator.core.model import RECONNECT_SECONDS, Plan, World
-from ciuic_operator.core.phase_timeouts import learned, pace_key
+from ciuic_operator.core.phase_timeouts import hash_timing_fields, update_phase_durations
 from ciuic_operator.core.status import (
-    changed,
-    held,
+    find_active_condition,
     set_condition,
     set_observed_generation,
     timestamp,
-    with_condition,
+    transition_condition,
+    update_status,
 )
-from ciuic_operator.diagnosis.faults import JUDGED
-from ciuic_operator.diagnosis.stragglers import judged
+from ciuic_operator.diagnosis.faults import INFERRED_REASONS
+from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.planner.checkpoints.flush import STALE_SECONDS, find_terminating_agents
 from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots, merge_attempts
 from ciuic_operator.planner.messages import join_sentences
@@ -33,16 +33,16 @@ MAX_METRIC_VALUE = 1e15
 def aggregate_reports(world: World) -> JobStatus:
     """Return the job status updated with the steps, metrics, checkpoints and readiness that the agents report."""
     status, reports = refresh_exclusions(world), world.reports
-    connected = sum(agent.connected for agent in world.heard.values())
+    connected = sum(agent.connected for agent in world.slot_agents.values())
     ready = f"{connected}/{world.job.spec.nodes}"
-    status = set_observed_generation(changed(status, ready=ready), world.job.generation)
+    status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
     if not status.ranks_started:
-        status = changed(
-            status, handled_restart_request=world.job.restart_asked
+        status = update_status(
+            status, handled_restart_request=world.job.restart_request
         )  # The coming start satisfies the request.
-    current_reports = world.running
-    if world.completed is not None:
-        status = changed(status, highest_step=max(status.highest_step, world.completed))
+    current_reports = world.attempt_reports
+    if world.completed_step is not None:
+        status = update_status(status, highest_step=max(status.highest_step, world.completed_step))
     leader = reports.get(0)
     if leader is not None and leader in current_reports and leader.metrics is not None:
         status = _update_metrics(status, leader, world.job.spec.training.steps if world.job.spec.training else None)
@@ -50,16 +50,17 @@ def aggregate_reports(world: World) -> JobStatus:
     status = _update_checkpoints(world, status, {**terminating, **reports})
     status = _update_phase_durations(world, status, current_reports)
     status = _update_diagnostics_uris(status, reports)
-    status = changed(
-        status, slow_rank=judged(status.slow_rank, current_reports, world.now) if status.ranks_started else None
+    status = update_status(
+        status,
+        slow_rank=detect_straggler(status.slow_rank, current_reports, world.now) if status.ranks_started else None,
     )
     all_connected = connected == world.job.spec.nodes
-    if not all_connected and world.hub_started_seconds_ago < RECONNECT_SECONDS:
+    if not all_connected and world.server_uptime_seconds < RECONNECT_SECONDS:
         return status  # Agents are still reconnecting after an operator restart.
     if reports:  # Without reports, upload health is unknown.
         status = _update_upload_condition(status, *_assess_uploads(world, status, reports.values()), world.now)
     reason = "AgentsConnected" if all_connected else "AgentsMissing"
-    return with_condition(
+    return transition_condition(
         status, ConditionKind.PODS_READY, all_connected, reason, "All agents are connected.", world.now
     )
 
@@ -74,7 +75,7 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
         slot = max(failing, key=lambda slot: failing[slot].failing_seconds)
         scope = ""
         if 2 * len(failing) <= len(uploads):
-            scope = f" in {len(failing)} of {len(uploads)} pods ({world.current[slot].place})"
+            scope = f" in {len(failing)} of {len(uploads)} pods ({world.current_pods[slot].location})"
         message = f"Uploads to S3 have been failing{scope} for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
         return UploadHealth.FAILING, join_sentences(message)
     checkpoint, committed = world.job.spec.checkpoint, status.last_committed
@@ -98,24 +99,26 @@ def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) 
 
 def _update_upload_condition(status: JobStatus, reason: UploadHealth, message: str, now: datetime) -> JobStatus:
     """Update the CheckpointStale condition. If slow uploads start to fail, it gets the new reason and message."""
-    stale = held(status, ConditionKind.CHECKPOINT_STALE)
+    stale = find_active_condition(status, ConditionKind.CHECKPOINT_STALE)
     if stale is not None and stale.reason == UploadHealth.SLOW and reason == UploadHealth.FAILING:
         return set_condition(status, ConditionKind.CHECKPOINT_STALE, True, reason, message, now)
-    return with_condition(status, ConditionKind.CHECKPOINT_STALE, reason != UploadHealth.HEALTHY, reason, message, now)
+    return transition_condition(
+        status, ConditionKind.CHECKPOINT_STALE, reason != UploadHealth.HEALTHY, reason, message, now
+    )
 
 
 def _update_metrics(status: JobStatus, leader: Report, total: int | None) -> JobStatus:
     metrics = leader.metrics
     assert metrics is not None
-    status = changed(status, step=metrics.step, total_steps=total, skipped_steps=metrics.skipped_steps)
+    status = update_status(status, step=metrics.step, total_steps=total, skipped_steps=metrics.skipped_steps)
     if metrics.loss is not None:
-        status = changed(status, loss=_format_loss(float(metrics.loss)))
+        status = update_status(status, loss=_format_loss(float(metrics.loss)))
     if metrics.eval_loss is not None:
-        status = changed(status, eval_loss=_format_loss(float(metrics.eval_loss)))
+        status = update_status(status, eval_loss=_format_loss(float(metrics.eval_loss)))
     if metrics.tokens_per_second is not None:
-        status = changed(status, tokens_per_second=_to_bounded_int(metrics.tokens_per_second))
+        status = update_status(status, tokens_per_second=_to_bounded_int(metrics.tokens_per_second))
     if total is not None and metrics.steps_per_second:
-        status = changed(status, eta_seconds=_to_bounded_int((total - metrics.step) / metrics.steps_per_second))
+        status = update_status(status, eta_seconds=_to_bounded_int((total - metrics.step) / metrics.steps_per_second))
     return status
 
 
@@ -125,7 +128,7 @@ def clear_stale_metrics(plan: Plan) -> Plan:
     if status.state is State.RUNNING and plan.reason is not Reason.STALLED:
         return plan
     slow = None if status.state in (*TERMINAL, State.SUSPENDED) else status.slow_rank
-    return replace(plan, status=changed(status, tokens_per_second=None, eta_seconds=None, slow_rank=slow))
+    return replace(plan, status=update_status(status, tokens_per_second=None, eta_seconds=None, slow_rank=slow))
 
 
 def _format_loss(loss: float) -> str:
@@ -154,11 +157,11 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
         CheckpointId(previous.step, previous.attempt), tip, attempts
     )
     if best is not None and (previous is None or best.step > previous.step or is_abandoned):
-        status = changed(status, last_committed=_make_checkpoint_record(best, Tier.S3, world))
+        status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.S3, world))
     nodes = world.job.spec.nodes
-    if len(reports) == nodes or (len(world.current) < nodes and not world.reconnecting):
+    if len(reports) == nodes or (len(world.current_pods) < nodes and not world.reconnecting):
         snapshot = next(iter(filter_by_lineage(find_usable_snapshots(status, reports, nodes), tip, attempts)), None)
-        status = changed(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot))
+        status = update_status(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot))
     return status
 
 
@@ -174,21 +177,25 @@ def _select_newest_checkpoint(
 
 
 def _update_phase_durations(world: World, status: JobStatus, reports: list[Report]) -> JobStatus:
-    key = pace_key(world.job.spec)
+    key = hash_timing_fields(world.job.spec)
     previous = status.phase_durations if status.phase_durations_hash == key else ()
-    return changed(status, phase_durations=learned(previous, reports), phase_durations_hash=key)
+    return update_status(status, phase_durations=update_phase_durations(previous, reports), phase_durations_hash=key)
 
 
 def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
     """Attach diagnostics URIs to the last failure and the Stalled condition, ignoring those from earlier stalls."""
-    failure, stalled, number = status.last_failure, held(status, ConditionKind.STALLED), status.diagnostics_request_id
+    failure, stalled, number = (
+        status.last_failure,
+        find_active_condition(status, ConditionKind.STALLED),
+        status.diagnostics_request_id,
+    )
     if failure is not None:
-        numbers = {0, number} if failure.reason in (*JUDGED, Reason.GPU_FAULT) else {0}
+        numbers = {0, number} if failure.reason in (*INFERRED_REASONS, Reason.GPU_FAULT) else {0}
         if uri := _find_diagnostics_uri(reports, failure, failure.attempt, numbers):
-            status = changed(status, last_failure=failure.model_copy(update={"diagnostics_uri": uri}))
+            status = update_status(status, last_failure=failure.model_copy(update={"diagnostics_uri": uri}))
     if stalled is not None and (uri := _find_diagnostics_uri(reports, stalled, status.attempt, {number})):
         updated = stalled.model_copy(update={"diagnostics_uri": uri})
-        status = changed(
+        status = update_status(
             status, conditions=tuple(updated if condition is stalled else condition for condition in status.conditions)
         )
     return status

@@ -8,9 +8,9 @@ from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
 from ciuic_operator.core import goodput as accounts
-from ciuic_operator.core.model import Plan, World, completed_step
-from ciuic_operator.core.status import changed
-from ciuic_operator.diagnosis.faults import JUDGED
+from ciuic_operator.core.model import Plan, World, find_completed_step
+from ciuic_operator.core.status import update_status
+from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.planner.checkpoints.selection import select_tier
 
 LAUNCHED = (AgentState.RUNNING, AgentState.EXITED)
@@ -26,7 +26,7 @@ def update_accounting(world: World, plan: Plan) -> Plan:
     after = _update_recovery(world, after, lost)
     if world.job.spec.training is not None:
         after = _update_goodput(world, before, after)
-    after = changed(after, lost_steps=before.lost_steps + (lost or 0))
+    after = update_status(after, lost_steps=before.lost_steps + (lost or 0))
     stage_finished = _get_newest_stages(after) != _get_newest_stages(plan.status) or _is_first_step(before, after)
     return replace(plan, status=after, urgent=plan.urgent or stage_finished)
 
@@ -39,7 +39,7 @@ def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int 
     if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
         return None
     step = after.restored.step if after.restored is not None else 0
-    return accounts.lost_steps(before.goodput, step) if before.goodput is not None else 0
+    return accounts.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
 
 
 def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
@@ -48,15 +48,20 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
     PodLost and GpuFault are exempt, because a delayed report may show a step that completed before the fault.
     """
     entry = after.failure_history[-1] if after.failure_history else None
-    if entry is None or entry.false_positive or entry.reason not in JUDGED or after.attempt != entry.attempt + 1:
+    if (
+        entry is None
+        or entry.false_positive
+        or entry.reason not in INFERRED_REASONS
+        or after.attempt != entry.attempt + 1
+    ):
         return after
     if entry.reason == Reason.LOG_RULE_TRIGGERED and entry.slot is not None:
         return after  # Ranks can keep making progress after logging a real error.
     reports = [report for report in world.reports.values() if report.attempt == entry.attempt]
-    if len(reports) < world.job.spec.nodes or (completed_step(reports) or 0) <= entry.step:
+    if len(reports) < world.job.spec.nodes or (find_completed_step(reports) or 0) <= entry.step:
         return after
     counts = after.restarts.model_copy(update={"false_positive": after.restarts.false_positive + 1})
-    return changed(
+    return update_status(
         after,
         restarts=counts,
         failure_history=(*after.failure_history[:-1], entry.model_copy(update={"false_positive": True})),
@@ -77,7 +82,7 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
     finished_count = _count_finished_stages(world, after)
     stages = _fill_stage_durations(recorded, finished_count, accounts.milliseconds_since(failed_at, world.now))
     entry = entry.model_copy(update={"stages": stages, "recovered": finished_count == len(STAGES)})
-    return changed(after, failure_history=(*after.failure_history[:-1], entry))
+    return update_status(after, failure_history=(*after.failure_history[:-1], entry))
 
 
 def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
@@ -129,25 +134,32 @@ def _is_first_step(before: JobStatus, after: JobStatus) -> bool:
 
 
 def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
-    record, completed = before.goodput, world.completed or 0
+    record, completed = before.goodput, world.completed_step or 0
     if record is None:
         if not after.ranks_started:
             return after
         start = after.restored.step if after.restored is not None else 0
-        record = accounts.opened(world.now, max(start, completed))
+        record = accounts.start_accounting(world.now, max(start, completed))
     failure = _find_new_failure(before, after)
-    until = accounts.parse_moment(failure.failed_at) if failure is not None and failure.failed_at else world.now
-    record = accounts.stepped(record, before.attempt, completed, until)
+    until = accounts.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
+    record = accounts.record_step(record, before.attempt, completed, until)
     if after.ranks_started and not before.ranks_started:
-        record = accounts.resumed(record, world.now)
-        record = accounts.rolled_back(record, after.restored.step if after.restored is not None else 0)
+        record = accounts.record_resumption(record, world.now)
+        record = accounts.record_restore(record, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
-        record = accounts.suspended(record, world.now)
+        record = accounts.record_suspension(record, world.now)
     if after.state is State.COMPLETE and len(record.marks) == 1:  # The restored run was already complete.
-        return changed(after, goodput=record)
-    at = record.marks[-1].elapsed_milliseconds if _is_training(record, after) else accounts.clock(record, world.now)
-    return changed(
-        after, goodput=record, ettr=accounts.ettr(record, at), ettr_last_hour=accounts.ettr_last_hour(record, at)
+        return update_status(after, goodput=record)
+    at = (
+        record.marks[-1].elapsed_milliseconds
+        if _is_training(record, after)
+        else accounts.elapsed_milliseconds(record, world.now)
+    )
+    return update_status(
+        after,
+        goodput=record,
+        ettr=accounts.compute_ettr(record, at),
+        ettr_last_hour=accounts.compute_ettr_last_hour(record, at),
     )
 
 

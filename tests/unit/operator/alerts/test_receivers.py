@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from ciuic_operator.core.receivers import Receiver, ReceiverType, receivers
+from ciuic_operator.core.receivers import Receiver, ReceiverType, parse_receivers
 
 
 def test_receiver_list_is_parsed() -> None:
     text = json.dumps([{"name": "oncall", "type": "wecom", "language": "zh"}, {"name": "am", "type": "alertmanager"}])
-    assert receivers(text) == (
+    assert parse_receivers(text) == (
         Receiver(name="oncall", type=ReceiverType.WECOM, language="zh"),
         Receiver(name="am", type=ReceiverType.ALERTMANAGER),
     )
@@ -30,16 +30,16 @@ def test_receiver_list_is_parsed() -> None:
 )
 def test_invalid_receiver_error_names_the_value(entry: dict[str, Any], error: str) -> None:
     with pytest.raises(ValueError, match=error):
-        receivers(json.dumps([entry]))
+        parse_receivers(json.dumps([entry]))
 
 
 @pytest.mark.parametrize("text", ["{}", '["x"]', "no", '[{"name":"a","type":"slack"},{"name":"a","type":"slack"}]'])
 def test_malformed_list_or_duplicate_name_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
-        receivers(text)
+        parse_receivers(text)
 
 
 @pytest.mark.parametrize(("namespace", "allowed"), [("a", True), ("ab", False), ("ml-1", True), ("xml-1", False)])
 def test_namespace_patterns_match_whole_names(namespace: str, allowed: bool) -> None:
-    (receiver,) = receivers(json.dumps([{"name": "x", "type": "slack", "namespaces": ["a", "ml-*"]}]))
+    (receiver,) = parse_receivers(json.dumps([{"name": "x", "type": "slack", "namespaces": ["a", "ml-*"]}]))
     assert receiver.allows(namespace) is allowed

@@ -470,7 +470,7 @@ def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() 
     (alert,) = get_alerts(make_world(first, reports=reports))
     assert "it has fallen off the bus" in alert.message and alert.node is None
     second = planner.plan(make_world(first, reports=reports)).status
-    reconnecting = replace(make_world(second, reports={0: reports[0]}), hub_started_seconds_ago=2.0)
+    reconnecting = replace(make_world(second, reports={0: reports[0]}), server_uptime_seconds=2.0)
     assert (
         get_alerts(reconnecting) == []
         and get_alerts(make_world(planner.plan(reconnecting).status, reports=reports)) == []

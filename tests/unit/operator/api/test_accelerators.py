@@ -8,12 +8,12 @@ import pytest
 from ciuic_api.accelerators import parse_vendor
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
-from ciuic_operator.pods.builder import Platform, rank_pod
+from ciuic_operator.pods.builder import Platform, build_rank_pod
 from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.ipc.rank_env import RankEnv
 from tests.support.builders import job
 
-PLATFORM = Platform(hub_url="wss://hub.system.svc:8443/v1/agent", hub_ca_pem="CA", cluster="cluster-1")
+PLATFORM = Platform(server_url="wss://hub.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
 CUSTOM = {
     "resource": "example.com/npu",
     "backend": "xccl",
@@ -44,7 +44,7 @@ def test_vendor_settings_reach_pods_and_ranks(
 ) -> None:
     custom_fields: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "custom" else {}
     vendor_job = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **custom_fields)
-    pod = rank_pod(vendor_job, 0, 0, PLATFORM)
+    pod = build_rank_pod(vendor_job, 0, 0, PLATFORM)
     (container,) = pod["spec"]["containers"]
     assert container["resources"].get("limits") == ({resource: "8"} if resource else None)
 
@@ -64,6 +64,6 @@ def test_vendor_settings_reach_pods_and_ranks(
     ids=["default", "disabled", "unsupported-vendor"],
 )
 def test_prefork_depends_on_spec_and_vendor(fields: dict[str, Any], forks: bool) -> None:
-    (container,) = rank_pod(job(**({"accelerator": "cpu"} | fields)), 0, 0, PLATFORM)["spec"]["containers"]
+    (container,) = build_rank_pod(job(**({"accelerator": "cpu"} | fields)), 0, 0, PLATFORM)["spec"]["containers"]
     (config,) = [entry["value"] for entry in container["env"] if entry["name"] == agent_config.ENV]
     assert agent_config.decode(config).prefork == forks

@@ -2,7 +2,7 @@
 
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, LineageLink
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
-from ciuic_operator.core.status import with_link
+from ciuic_operator.core.status import append_lineage_link
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from tests.support.builders import Attempt, CheckpointRef, checkpoint, committed, run_state, status
 
@@ -35,7 +35,9 @@ def test_truncated_lineage_still_reaches_the_last_committed_checkpoint() -> None
     job_status = status(last_committed=committed(40), lineage=(LineageLink(attempt=1),))
     for attempt in range(2, 40):
         restored = CheckpointRef(step=40 + attempt, attempt=attempt - 1)
-        job_status = with_link(job_status, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored))
+        job_status = append_lineage_link(
+            job_status, LineageLink(attempt=attempt, parent=attempt - 1, restored=restored)
+        )
     assert len(job_status.lineage) == MAX_LINEAGE_LINKS
     links = merge_attempts(job_status, run_state(1, attempts=(Attempt(attempt=1),)))
     assert filter_by_lineage([CheckpointId(40, 1)], 39, links) == [CheckpointId(40, 1)]

@@ -12,7 +12,7 @@ from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
 from ciuic_operator.core.model import CreatePod
-from ciuic_operator.pods.builder import rank_pod
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.component.operator.test_parse import body
 from tests.support.builders import PATH, restarting, world
 from tests.unit.operator.test_manifests import PLATFORM
@@ -100,7 +100,7 @@ def test_typo_added_during_suspension_blocks_new_pods() -> None:
     resumed = replace(parse(make_job(**pod_spec(nodeSelecter={}))).job, status=restarting())
     assert planner.plan(world(resumed)).reason is Reason.INVALID_SPEC
     with pytest.raises(ValueError, match="nodeSelecter"):
-        rank_pod(resumed, 0, 0, PLATFORM)
+        build_rank_pod(resumed, 0, 0, PLATFORM)
 
 
 def test_job_without_any_image_is_rejected() -> None:

@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CorrelatedFailure, FailureRecord
 from ciuic_operator import planner
-from ciuic_operator.core.model import Fleet, Node, Plan, World
+from ciuic_operator.core.model import NamespaceHealth, Node, Plan, World
 from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS, count_failing_jobs
 from tests.support.builders import (
     NOW,
@@ -28,7 +28,7 @@ from tests.support.builders import (
 from tests.unit.operator.planner_cases.fixtures import KILLED, ONE_DEAD
 
 LATER = 1800.0
-MANY_FAILING = Fleet(jobs=9, failing=5)
+MANY_FAILING = NamespaceHealth(jobs=9, failing=5)
 FAILED_LONG_AGO = AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=62.0)
 
 
@@ -46,9 +46,11 @@ RESTARTED_ONCE = status(
 """This job had a correlated failure a minute ago and was restarted immediately."""
 
 
-def plan_killed_rank(persisted: JobStatus, seconds: float = 0.0, fleet: Fleet = MANY_FAILING, **fields: Any) -> Plan:
+def plan_killed_rank(
+    persisted: JobStatus, seconds: float = 0.0, fleet: NamespaceHealth = MANY_FAILING, **fields: Any
+) -> Plan:
     """Plan a job in which one rank was killed."""
-    base = world(job(persisted, **fields), PODS, ONE_DEAD, fleet=fleet)
+    base = world(job(persisted, **fields), PODS, ONE_DEAD, namespace_health=fleet)
     return planner.plan(replace(base, now=NOW + timedelta(seconds=seconds)))
 
 
@@ -65,12 +67,12 @@ def test_correlated_failure_restarts_after_backoff() -> None:
         and delayed.recheck_after == INITIAL_BACKOFF_SECONDS
         and delayed.status.failure_history == RESTARTED_ONCE.failure_history
     )
-    again = plan_killed_rank(delayed.status, 5, fleet=Fleet())
+    again = plan_killed_rank(delayed.status, 5, fleet=NamespaceHealth())
     assert again.reason is Reason.CORRELATED_FAILURE and again.status.backoff == delayed.status.backoff, (
         "backoff continues when other jobs stop failing"
     )
     assert not again.urgent
-    restarted = plan_killed_rank(delayed.status, INITIAL_BACKOFF_SECONDS, fleet=Fleet())
+    restarted = plan_killed_rank(delayed.status, INITIAL_BACKOFF_SECONDS, fleet=NamespaceHealth())
     assert (restarted.reason, restarted.status.attempt, restarted.status.backoff) == (Reason.RANK_KILLED, 2, None)
     assert restarted.status.budget is None and restarted.status.restarts.disruption == 1, (
         "the restart is exempt from the limit"
@@ -88,7 +90,7 @@ def test_setting_the_clock_back_does_not_extend_backoff() -> None:
     delayed = plan_killed_rank(RESTARTED_ONCE, LATER)
     assert (
         delayed.reason is Reason.CORRELATED_FAILURE
-        and plan_killed_rank(delayed.status, fleet=Fleet()).status.attempt == 2
+        and plan_killed_rank(delayed.status, fleet=NamespaceHealth()).status.attempt == 2
     )
 
 
@@ -117,7 +119,11 @@ def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
     limit_seconds: int, expected: list[int], spec: dict[str, Any]
 ) -> None:
     base = world(
-        job(status(), **spec), PODS, ONE_DEAD, fleet=MANY_FAILING, max_correlated_backoff_seconds=limit_seconds
+        job(status(), **spec),
+        PODS,
+        ONE_DEAD,
+        namespace_health=MANY_FAILING,
+        max_correlated_backoff_seconds=limit_seconds,
     )
     backoffs, last = fail_repeatedly(base)
     assert (backoffs, last.reason) == (expected, Reason.CRASH_LOOP)
@@ -129,7 +135,7 @@ def test_backoff_doubles_until_the_limit_and_ends_in_a_crash_loop(
 )
 def test_only_jobs_that_made_progress_are_exempt(fields: dict[str, Any], backs_off: bool) -> None:
     dead = {0: trains(0, step=0), 1: ended(1, -9, step=0, failure=KILLED.failure)}
-    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, fleet=MANY_FAILING))
+    backoffs, last = fail_repeatedly(world(job(status(**fields)), PODS, dead, namespace_health=MANY_FAILING))
     assert (bool(backoffs), last.reason) == (backs_off, Reason.CRASH_LOOP)
 
 
@@ -148,7 +154,9 @@ def test_the_total_resets_only_after_a_window_and_progress(seconds: int, step: i
 @pytest.mark.parametrize(("seconds", "step", "counted"), [(300, 1000, False), (300, 0, True), (700, 1000, True)])
 def test_a_quick_recurrence_without_progress_is_still_correlated(seconds: int, step: int, counted: bool) -> None:
     assert (
-        plan_killed_rank(after_backoff(60, step), seconds, fleet=Fleet()).status.failure_history[-1].counts_toward_limit
+        plan_killed_rank(after_backoff(60, step), seconds, fleet=NamespaceHealth())
+        .status.failure_history[-1]
+        .counts_toward_limit
         == counted
     )
 
@@ -165,22 +173,28 @@ def test_neither_a_backoff_nor_its_end_counts_as_a_new_failure() -> None:
 
 @pytest.mark.parametrize(
     ("fleet", "waits"),
-    [(Fleet(jobs=4, failing=4), False), (Fleet(jobs=50, failing=5), True), (Fleet(jobs=1000, failing=99), False)],
+    [
+        (NamespaceHealth(jobs=4, failing=4), False),
+        (NamespaceHealth(jobs=50, failing=5), True),
+        (NamespaceHealth(jobs=1000, failing=99), False),
+    ],
 )
-def test_correlation_needs_a_minimum_count_and_fraction_of_jobs(fleet: Fleet, waits: bool) -> None:
+def test_correlation_needs_a_minimum_count_and_fraction_of_jobs(fleet: NamespaceHealth, waits: bool) -> None:
     assert (plan_killed_rank(RESTARTED_ONCE, fleet=fleet).reason is Reason.CORRELATED_FAILURE) == waits
 
 
 def test_manual_restart_skips_backoff() -> None:
     delayed = plan_killed_rank(RESTARTED_ONCE)
-    base = world(replace(job(delayed.status), restart_asked="now"), PODS, ONE_DEAD, fleet=MANY_FAILING)
+    base = world(replace(job(delayed.status), restart_request="now"), PODS, ONE_DEAD, namespace_health=MANY_FAILING)
     assert planner.plan(base).status.attempt == 2
 
 
 def test_manual_restart_clears_backoff_while_ranks_are_running() -> None:
     """The ranks were stalled when the backoff began, so there is no rank failure that would clear it."""
     delayed = plan_killed_rank(RESTARTED_ONCE).status
-    base = world(replace(job(delayed), restart_asked="now"), PODS, {0: trains(0), 1: trains(1)}, fleet=MANY_FAILING)
+    base = world(
+        replace(job(delayed), restart_request="now"), PODS, {0: trains(0), 1: trains(1)}, namespace_health=MANY_FAILING
+    )
     plan = planner.plan(base)
     assert (plan.reason, plan.status.attempt, plan.status.backoff) == (Reason.RESTART_REQUESTED, 2, None)
 
@@ -196,7 +210,7 @@ def test_backoff_does_not_count_as_detection_time() -> None:
 
 def test_recovery_time_of_a_pod_failure_includes_backoff() -> None:
     gone = (pod(0, phase="Failed"), pod(1, phase="Failed"))
-    delayed = planner.plan(world(job(RESTARTED_ONCE), gone, fleet=MANY_FAILING)).status
+    delayed = planner.plan(world(job(RESTARTED_ONCE), gone, namespace_health=MANY_FAILING)).status
     plan = planner.plan(replace(world(job(delayed), gone), now=NOW + timedelta(seconds=60)))
     assert plan.status.failure_history[-1].failed_at == "2026-11-30T12:00:00.000Z"
 
@@ -204,7 +218,7 @@ def test_recovery_time_of_a_pod_failure_includes_backoff() -> None:
 def test_ranks_that_recover_during_backoff_are_not_restarted() -> None:
     """This happens when shared storage returns after an outage."""
     delayed = plan_killed_rank(RESTARTED_ONCE)
-    base = world(job(delayed.status), PODS, {0: trains(0), 1: trains(1)}, fleet=MANY_FAILING)
+    base = world(job(delayed.status), PODS, {0: trains(0), 1: trains(1)}, namespace_health=MANY_FAILING)
     plan = planner.plan(base)
     assert (plan.reason, plan.status.state, plan.status.backoff) == (Reason.TRAINING, State.RUNNING, None)
 

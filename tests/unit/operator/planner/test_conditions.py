@@ -110,8 +110,8 @@ def test_diagnostics_of_the_suspect_slot_are_preferred() -> None:
 
 
 def test_operator_mismatch_is_reported_until_the_pods_are_replaced() -> None:
-    mismatched = tuple(pod(slot, hub="wss://there:8443/v1/agent#1") for slot in (0, 1))
-    base = world(job(status()), mismatched, {}, hub="wss://here:8443/v1/agent#2")
+    mismatched = tuple(pod(slot, server_identity="wss://there:8443/v1/agent#1") for slot in (0, 1))
+    base = world(job(status()), mismatched, {}, server_identity="wss://here:8443/v1/agent#2")
     first = planner.plan(base)
     (condition,) = (c for c in first.status.conditions if c.type == "OperatorMismatch" and c.status == "True")
     assert "tiny-0-0, tiny-1-1 are bound to another installation" in condition.message
@@ -144,7 +144,7 @@ def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> Non
     finished = status(State.FAILED, reason="CrashLoop", completion_time="2026-11-30T11:59:59Z")
     assert condition(plan_disconnected(finished, 61.0, 1), "AgentUnreachable") is None
     pods = tuple(pod(slot, running_since=NOW - timedelta(hours=1)) for slot in (0, 1))
-    since = planner.plan(world(job(first.status), pods, {0: trains(0)}, hub_started_seconds_ago=20.0))
+    since = planner.plan(world(job(first.status), pods, {0: trains(0)}, server_uptime_seconds=20.0))
     assert condition(since, "AgentUnreachable") == ("True", message), "a new operator does not know yet"
     again = plan_disconnected(first.status, 0.0)
     assert (
@@ -264,5 +264,5 @@ def test_partition_warning_keeps_the_first_pair_of_pods() -> None:
 
 def test_partition_is_not_reported_right_after_agents_reconnect() -> None:
     base = partitioned_world(status(), 90.0, 90.0)
-    back = {uid: replace(agent, steady_seconds=1.0) for uid, agent in base.agents.items()}
+    back = {uid: replace(agent, stable_seconds=1.0) for uid, agent in base.agents.items()}
     assert condition(planner.plan(replace(base, agents=back)), "NetworkPartition") is None

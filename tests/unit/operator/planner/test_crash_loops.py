@@ -121,7 +121,7 @@ def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
 
 def test_manual_restart_skips_crash_loop_backoff() -> None:
     base = stale_handle_world(planner.plan(stale_handle_world(FAILED_ONCE)).status, 5)
-    assert planner.plan(replace(base, job=replace(base.job, restart_asked="now"))).status.attempt == 2
+    assert planner.plan(replace(base, job=replace(base.job, restart_request="now"))).status.attempt == 2
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ def draining_world(first: Report, second: Report | None, silent_seconds: float =
     """Build a world in which the pod of slot 1 is terminating, with one report per slot."""
     observed = world(job(status()), (pod(0), pod(1, **(state or EVICTED))), {0: first})
     uid = "pod-1-1"
-    agent = Agent(pod_uid=uid, report=second, connected=True, heard_seconds_ago=silent_seconds) if second else None
+    agent = Agent(pod_uid=uid, report=second, connected=True, heartbeat_age_seconds=silent_seconds) if second else None
     return replace(observed, agents={**observed.agents, uid: agent} if agent else observed.agents)
 
 
@@ -103,9 +103,9 @@ def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(of: Wo
 def test_restarted_operator_waits_for_terminating_agents(heard: tuple[int, ...]) -> None:
     base = draining_world(trains(0), trains(1))
     agents = {pod.uid: base.agents[pod.uid] for pod in base.pods if pod.slot in heard}
-    plan = planner.plan(replace(base, agents=agents, hub_started_seconds_ago=1.0))
+    plan = planner.plan(replace(base, agents=agents, server_uptime_seconds=1.0))
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
-    late = planner.plan(replace(base, agents=agents, hub_started_seconds_ago=16.0))
+    late = planner.plan(replace(base, agents=agents, server_uptime_seconds=16.0))
     assert (late.reason, late.status.attempt) == (Reason.POD_EVICTED, 2)
 
 
@@ -150,7 +150,7 @@ def test_wait_for_a_script_upload_ends_with_the_grace_period(seconds: float, rea
     [(True, "Restart", Reason.DRAINING), (False, "Restart", Reason.TRAINING), (True, "Notify", Reason.TRAINING)],
 )
 def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: str, reason: Reason) -> None:
-    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
+    nodes = {"node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")}
     base = replace(job(status(), watchdog=watchdog), spec=spec(watchdog={"mode": mode}))
     observed = world(base, PODS, {0: trains(0), 1: trains(1)}, nodes=nodes)
     assert planner.plan(observed).reason is reason
@@ -177,10 +177,11 @@ def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], kept_off
     gone = left.model_copy(update={"ranks_started": False})
     recreating = replace(observed, job=job(gone), pods=(pod(0),))
     assert (
-        recreating.job.keeps_off == ("node1",) and planner.plan(recreating).status.excluded_nodes == left.excluded_nodes
+        recreating.job.excluded_nodes == ("node1",)
+        and planner.plan(recreating).status.excluded_nodes == left.excluded_nodes
     )
     unschedulable = pod(
-        1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=recreating.now
+        1, 2, node=None, phase="Pending", unschedulable="0/3", excluded_nodes=("node1",), created_at=recreating.now
     )
     late = replace(recreating, pods=(pod(0), unschedulable), now=recreating.now + timedelta(seconds=60))
     plan = planner.plan(late)
@@ -194,7 +195,7 @@ def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None
     """Otherwise ranks would start on the remaining nodes and be stopped again."""
     slots = range(40)
     taint = "karpenter.sh/disrupted"
-    nodes = {f"node{n}": Node(name=f"node{n}", ready=True, unreachable=False, leaving=taint) for n in slots}
+    nodes = {f"node{n}": Node(name=f"node{n}", ready=True, unreachable=False, termination_taint=taint) for n in slots}
     reports = {slot: quiet(slot, 2) for slot in slots}
     plan = planner.plan(world(job(restarting(), nodes=len(slots)), tuple(map(pod, slots)), reports, nodes=nodes))
     assert len([action for action in plan.actions if isinstance(action, DeletePod)]) == len(slots)

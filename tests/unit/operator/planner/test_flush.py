@@ -11,7 +11,7 @@ from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure,
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeleteJob, Node, Plan, World
-from ciuic_operator.diagnosis.heartbeats import STARTING_SECONDS, UNREACHABLE_SECONDS
+from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from tests.support.builders import (
     PODS,
     CheckpointRef,
@@ -38,7 +38,9 @@ STALE = Condition(type="CheckpointStale", status="True", reason="UploadsFailing"
 SUSPECT = ExcludedNode(
     reason=ExclusionReason.REPEATED_FAILURES, node="node1", message="2 failures in a row", until="2026-12-01T00:00:00Z"
 )
-TERMINATING_NODES = {"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")}
+TERMINATING_NODES = {
+    "node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")
+}
 
 
 MEMORY = ObservedCheckpoint(step=90, attempt=1, tier=Tier.MEMORY, at="2026-11-30T11:59:00Z")
@@ -142,7 +144,7 @@ def test_pod_is_not_reused_after_two_failures_without_progress() -> None:
         and requested_uploads(plan) == {SNAPSHOTS[0]}
     )
     before = preparing_world(twice)
-    unsaved = planner.plan(advance(before, planner.plan(before), STARTING_SECONDS))
+    unsaved = planner.plan(advance(before, planner.plan(before), FIRST_CONNECT_TIMEOUT_SECONDS))
     assert deletes("tiny-1-1")(unsaved) and not unsaved.status.ranks_started
 
 
@@ -153,7 +155,7 @@ def test_flush_does_not_wait_for_a_container_that_cannot_start(by_hand: bool) ->
     base = replace(base, pods=pods, job=replace(base.job, avoid_nodes=("node1",) if by_hand else ()))
 
     def silent_for(seconds: float) -> World:
-        agent = replace(base.agents[PODS[1].uid], connected=False, heard_seconds_ago=seconds)
+        agent = replace(base.agents[PODS[1].uid], connected=False, heartbeat_age_seconds=seconds)
         return replace(base, agents={**base.agents, PODS[1].uid: agent})
 
     assert not deletes("tiny-1-1")(planner.plan(silent_for(5.0)))
@@ -180,7 +182,7 @@ def without_agent(base: World, slot: int) -> World:
 def test_restarted_operator_keeps_pods_that_may_hold_snapshots() -> None:
     peers = {"path": "s3://ckpt/runs", "run": "a/b", "memory": {"peers": 1}}
     persisted = NODE_EXCLUDED.model_copy(update={"last_checkpoint": MEMORY, "last_committed": committed(1)})
-    base = world(job(persisted, nodes=3, checkpoint=peers), PODS, {}, hub_started_seconds_ago=1.0)
+    base = world(job(persisted, nodes=3, checkpoint=peers), PODS, {}, server_uptime_seconds=1.0)
     plan = planner.plan(base)
     assert not deletes("tiny-1-1")(plan) and plan.status.last_checkpoint == MEMORY
 
@@ -234,7 +236,7 @@ def test_failed_job_flushes_its_snapshot() -> None:
     later = replace(world(replace(before.job, status=plan.status), PODS, uploads), now=before.now)
     assert deletes("tiny-1-1")(planner.plan(advance(later, plan, 300.0))), "it has nothing to upload, and lingers"
     assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(advance(later, plan, 331.0)))
-    restarted = replace(advance(later, plan, 100.0), agents={}, hub_started_seconds_ago=1.0)
+    restarted = replace(advance(later, plan, 100.0), agents={}, server_uptime_seconds=1.0)
     assert deletes()(planner.plan(restarted)), "the agents have not reconnected yet"
     dated = replace(later.job, spec=job(runPolicy={"ttlSecondsAfterFinished": 10}).spec)
     assert not any(
@@ -306,9 +308,9 @@ def test_suspension_waits_for_agents_after_an_operator_restart() -> None:
     suspending = status(
         State.SUSPENDING, 2, ranks_started=False, parent=1, lineage=NODE_EXCLUDED.lineage, last_checkpoint=MEMORY
     )
-    base = replace(preparing_world(suspending, suspend=True), agents={}, hub_started_seconds_ago=2.0)
+    base = replace(preparing_world(suspending, suspend=True), agents={}, server_uptime_seconds=2.0)
     assert not deletes("tiny-0-0", "tiny-1-1")(planner.plan(base))
-    assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(replace(base, hub_started_seconds_ago=16.0)))
+    assert deletes("tiny-0-0", "tiny-1-1")(planner.plan(replace(base, server_uptime_seconds=16.0)))
 
 
 def test_flush_timeout_restarts_when_s3_recovers() -> None:

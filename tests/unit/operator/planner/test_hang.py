@@ -13,8 +13,8 @@ from ciuic_api.status.job import FailureRecord, JobStatus, PhaseDuration, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import EmitEvent, Node, Plan, World
-from ciuic_operator.core.phase_timeouts import pace_key
-from ciuic_operator.diagnosis.heartbeats import ring
+from ciuic_operator.core.phase_timeouts import hash_timing_fields
+from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from tests.support.builders import NOW, PODS, job, pod, status, trains, world
@@ -30,7 +30,7 @@ DURATIONS = (
 
 
 def learned(**fields: Any) -> JobStatus:
-    return status(phase_durations=DURATIONS, phase_durations_hash=pace_key(job().spec), **fields)
+    return status(phase_durations=DURATIONS, phase_durations_hash=hash_timing_fields(job().spec), **fields)
 
 
 def stalled_report(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
@@ -100,7 +100,7 @@ def test_recheck_is_scheduled_for_the_phase_timeout(reports: tuple[Report, ...],
 def test_stale_report_is_not_a_stall() -> None:
     """The ranks of a disconnected agent may have made progress since its last report."""
     stale = make_hang_world(learned(), stalled_report(0, 600.0), stalled_report(1, 600.0))
-    cut_off = replace(stale.agents["pod-1-1"], heard_seconds_ago=20.0)
+    cut_off = replace(stale.agents["pod-1-1"], heartbeat_age_seconds=20.0)
     result = plan(replace(stale, agents={**stale.agents, "pod-1-1": cut_off}))
     assert result.reason is Reason.TRAINING and result.recheck_after == 5.0
 
@@ -253,7 +253,7 @@ def partitioned_world(
     """Build a stalled job in which pod 1 is partitioned from its peers."""
 
     def seen_by(slot: int) -> Report:
-        unresponsive = {other: seconds if 1 in (slot, other) else 0.0 for other in ring(slot, nodes)}
+        unresponsive = {other: seconds if 1 in (slot, other) else 0.0 for other in get_peer_slots(slot, nodes)}
         peers = tuple(PeerHealth(incarnation=other, unreachable_seconds=since) for other, since in unresponsive.items())
         return stalled_report(slot, 33.0, diagnostics=make_diagnostics(slot, IN_COLLECTIVE), peers=peers)
 
@@ -261,7 +261,7 @@ def partitioned_world(
     all_nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "node2", "free")}
     test_job = job(nodes=nodes)
     known = diagnostics_requested(failure_history=history).model_copy(
-        update={"phase_durations_hash": pace_key(test_job.spec)}
+        update={"phase_durations_hash": hash_timing_fields(test_job.spec)}
     )
     scenario = world(
         replace(test_job, status=known), pods, {slot: seen_by(slot) for slot in range(nodes)}, nodes=all_nodes
@@ -372,7 +372,7 @@ def test_manual_restart_clears_the_stall() -> None:
     still = make_hang_world(
         plan(make_hang_world(diagnostics_requested(), *reports, mode="Notify")).status, *reports, mode="Notify"
     )
-    restarted = plan(replace(still, job=replace(still.job, restart_asked="now")))
+    restarted = plan(replace(still, job=replace(still.job, restart_request="now")))
     assert (restarted.reason, restarted.status.attempt) == (Reason.RESTART_REQUESTED, 2)
     assert request_ids(restarted) == {0}
     assert {c.type: c.status for c in restarted.status.conditions}["Stalled"] == "False"
@@ -387,7 +387,7 @@ def test_script_phase_timeout_is_at_least_ten_minutes(phase: str) -> None:
             learned(), stalled_report(0, seconds, phase), stalled_report(1, seconds, phase), **watchdog
         )
         spec = base.job.spec.model_copy(update={"training": None})
-        known = base.job.status.model_copy(update={"phase_durations_hash": pace_key(spec)})
+        known = base.job.status.model_copy(update={"phase_durations_hash": hash_timing_fields(spec)})
         return plan(replace(base, job=replace(base.job, spec=spec, status=known)))
 
     assert script(599.0).reason is Reason.TRAINING

@@ -37,7 +37,7 @@ HOUR = 3600
 
 
 def node(name: str, *traits: str) -> Node:
-    return Node(name=name, ready=True, unreachable=False, likeness=traits)
+    return Node(name=name, ready=True, unreachable=False, traits=traits)
 
 
 @dataclass
@@ -204,7 +204,7 @@ def test_exclusion_is_relaxed_when_the_pod_is_unschedulable() -> None:
     simulated = Job()
     simulated.fail_repeatedly(1, 1)
     made = NOW + timedelta(seconds=62)
-    waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=made)
+    waiting = pod(1, 2, node=None, phase="Pending", unschedulable="0/3", excluded_nodes=("node1",), created_at=made)
     simulated.pods = (pod(0), waiting)
     early = simulated.plan_at(62 + UNSCHEDULABLE_SECONDS - 1, quiet(0, 3))
     assert early.reason == "Unschedulable" and simulated.exclusions() == {"node1": True}
@@ -228,7 +228,7 @@ def test_manual_exclusion_is_never_relaxed() -> None:
     simulated = Job(status=status(State.PENDING, ranks_started=False), avoid_nodes=("node1",))
     simulated.pods = (
         pod(0),
-        pod(1, 2, node=None, phase="Pending", unschedulable="0/3", avoids=("node1",), created_at=NOW),
+        pod(1, 2, node=None, phase="Pending", unschedulable="0/3", excluded_nodes=("node1",), created_at=NOW),
     )
     assert simulated.plan_at(HOUR, quiet(0, 1)).reason == "Unschedulable"
 
@@ -236,7 +236,7 @@ def test_manual_exclusion_is_never_relaxed() -> None:
 def test_exclusion_expires_after_a_day() -> None:
     simulated = Job()
     simulated.fail_repeatedly(1, 1)
-    simulated.pods = (pod(0), pod(1, 2, node="spare", avoids=("node1",)))
+    simulated.pods = (pod(0), pod(1, 2, node="spare", excluded_nodes=("node1",)))
     simulated.start_ranks(61)
     simulated.plan_at(60 + EXCLUSION_SECONDS - 1, trains(0, 3), trains(1, 3))
     assert simulated.exclusions() == {"node1": True}

@@ -137,9 +137,9 @@ def test_old_peer_report_does_not_lower_the_highest_step() -> None:
 def test_pods_stay_ready_while_agents_reconnect() -> None:
     ready = next(c for c in planner.plan(HEALTHY).status.conditions if c.type == "PodsReady")
     before = status(conditions=(ready,))
-    reconnecting = world(job(before), PODS, {}, hub_started_seconds_ago=2.0)
+    reconnecting = world(job(before), PODS, {}, server_uptime_seconds=2.0)
     assert ready in planner.plan(reconnecting).status.conditions
-    later = replace(reconnecting, hub_started_seconds_ago=60.0)
+    later = replace(reconnecting, server_uptime_seconds=60.0)
     assert ready not in planner.plan(later).status.conditions
 
 

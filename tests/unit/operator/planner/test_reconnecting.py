@@ -11,7 +11,7 @@ from tests.support.builders import PODS, JobStatus, State, committed, ended, job
 
 
 def restart_operator(base: World, seconds: float = 2.0) -> World:
-    return replace(base, agents={}, hub_started_seconds_ago=seconds)
+    return replace(base, agents={}, server_uptime_seconds=seconds)
 
 
 def conditions(persisted: JobStatus) -> set[str]:
@@ -40,5 +40,5 @@ def test_warnings_remain_until_agents_report_recovery() -> None:
     assert conditions(before) >= {"CheckpointStale", "ResourcePressure"}
     after = planner.plan(restart_operator(world(job(before), PODS))).status
     assert conditions(after) == conditions(before)
-    healthy = planner.plan(replace(world(job(after), PODS, make_reports()), hub_started_seconds_ago=4.0)).status
+    healthy = planner.plan(replace(world(job(after), PODS, make_reports()), server_uptime_seconds=4.0)).status
     assert not conditions(healthy) & {"CheckpointStale", "ResourcePressure"}

@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import DeletePod
-from ciuic_operator.core.phase_timeouts import pace_key
+from ciuic_operator.core.phase_timeouts import hash_timing_fields
 from ciuic_operator.pods.builder import pod_template_hash
 from tests.support.builders import (
     PODS,
@@ -31,7 +31,7 @@ from tests.unit.operator.planner_cases.fixtures import make_history
 
 def test_pod_template_change_resets_phase_durations() -> None:
     slower = spec(podTemplate={"spec": {"nodeSelector": {"gpu": "t4"}}})
-    assert pace_key(slower) != pace_key(spec())
+    assert hash_timing_fields(slower) != hash_timing_fields(spec())
 
 
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.CRASH_LOOP), ("11:59", Reason.RANK_KILLED)])
@@ -82,7 +82,7 @@ def test_suspension_waits_for_a_large_upload(failing_seconds: float, goes_on: bo
     plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, reports))
     assert any(isinstance(action, DeletePod) for action in plan.actions) is go
     base = world(job(stops, runPolicy={"suspend": True}), PODS, reports)
-    reconnecting = planner.plan(replace(base, agents={}, hub_started_seconds_ago=1.0))
+    reconnecting = planner.plan(replace(base, agents={}, server_uptime_seconds=1.0))
     assert not any(isinstance(action, DeletePod) for action in reconnecting.actions), "a new operator does not know yet"
 
 

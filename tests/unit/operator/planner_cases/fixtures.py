@@ -11,7 +11,7 @@ from ciuic_api.status.job import Failure, FailureRecord, Quarantined, RestartCou
 from ciuic_api.wire.messages import FailureKind, LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator.core.model import CreatePod, DeletePod, EmitEvent, Node, Plan, Pod, World
-from ciuic_operator.diagnosis.log_rules import followed
+from ciuic_operator.diagnosis.log_rules import get_active_rules
 from tests.support.builders import (
     NOW,
     PODS,
@@ -69,8 +69,8 @@ def stopped(slot: int, seconds_ago: float) -> Report:
 
 def disconnect_agent(base: World, slot: int, seconds: float) -> World:
     """Disconnect a slot's agent, with its last heartbeat `seconds` ago."""
-    uid = base.current[slot].uid
-    gone = replace(base.agents[uid], connected=False, heard_seconds_ago=seconds)
+    uid = base.current_pods[slot].uid
+    gone = replace(base.agents[uid], connected=False, heartbeat_age_seconds=seconds)
     return replace(base, agents={**base.agents, uid: gone})
 
 
@@ -81,19 +81,19 @@ def drain_pod(base: World, slot: int) -> World:
 
 def isolate_pod(base: World, slot: int) -> World:
     """Make a pod unreachable from both the operator and its peer for a minute."""
-    uid = base.current[1 - slot].uid
-    missed = PeerHealth(incarnation=base.current[slot].incarnation, unreachable_seconds=60.0)
+    uid = base.current_pods[1 - slot].uid
+    missed = PeerHealth(incarnation=base.current_pods[slot].incarnation, unreachable_seconds=60.0)
     peer = replace(base.agents[uid], report=changed(base.agents[uid].report, peers=(missed,)))
     return replace(disconnect_agent(base, slot, 60.0), agents={**disconnect_agent(base, slot, 60.0).agents, uid: peer})
 
 
 def with_heartbeat_age(base: World, slot: int, seconds: float) -> World:
-    uid = base.current[slot].uid
-    return replace(base, agents={**base.agents, uid: replace(base.agents[uid], heard_seconds_ago=seconds)})
+    uid = base.current_pods[slot].uid
+    return replace(base, agents={**base.agents, uid: replace(base.agents[uid], heartbeat_age_seconds=seconds)})
 
 
 def request_restart(base: World, when: str) -> World:
-    return replace(base, job=replace(base.job, restart_asked=when))
+    return replace(base, job=replace(base.job, restart_request=when))
 
 
 def exclude_nodes(base: World, *nodes: str) -> World:
@@ -122,7 +122,7 @@ def log_rule_world(
     """Build a running job with a log rule and its matches. `exit_code` applies to rank 1. `old` agents report no pattern."""
     watchdog = {"mode": mode, "logRules": [rule] if rule is not None else []}
     test_job = replace(job(status(**fields)), spec=spec(watchdog=watchdog))
-    patterns = {item.name: item.pattern for item in followed(test_job) if not old}
+    patterns = {item.name: item.pattern for item in get_active_rules(test_job) if not old}
     lines = {slot: changed(line, pattern=patterns.get(line.name, "")) for slot, line in lines.items()}
     reports = {
         slot: trains(
@@ -238,7 +238,7 @@ LOST_PEER = report(
         at_seconds_ago=0.1,
     ),
 )
-MISMATCHED_PODS = (pod(0, hub="wss://there#1"), pod(1, hub="wss://there#1"))
+MISMATCHED_PODS = (pod(0, server_identity="wss://there#1"), pod(1, server_identity="wss://there#1"))
 ONE_DEAD = {0: trains(0), 1: KILLED}
 
 

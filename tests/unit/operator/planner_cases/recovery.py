@@ -114,7 +114,7 @@ CASES: tuple[Case, ...] = (
             lambda p: (
                 p.urgent
                 and p.message
-                == f"Preflight failed ({PODS[1].place}): network.interface ib0 is down."
+                == f"Preflight failed ({PODS[1].location}): network.interface ib0 is down."
                 " The pods on node node1 are moving to another node."
             ),
         ),

@@ -97,7 +97,7 @@ CASES: tuple[Case, ...] = (
         "a disconnected agent is not a fault",
         replace(
             HEALTHY,
-            agents={uid: replace(a, connected=False, heard_seconds_ago=300.0) for uid, a in HEALTHY.agents.items()},
+            agents={uid: replace(a, connected=False, heartbeat_age_seconds=300.0) for uid, a in HEALTHY.agents.items()},
         ),
         Reason.TRAINING,
         no_action,
@@ -348,13 +348,13 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a rank failure waits for agents after an operator restart",
-        replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=12.0),
+        replace(world(job(status()), PODS, {0: BROKEN}), server_uptime_seconds=12.0),
         Reason.TRAINING,
         all_of(attempt(1, True, State.RUNNING), no_action),
     ),
     Case(
         "the wait for reconnecting agents times out",
-        replace(world(job(status()), PODS, {0: BROKEN}), hub_started_seconds_ago=16.0),
+        replace(world(job(status()), PODS, {0: BROKEN}), server_uptime_seconds=16.0),
         Reason.RANK_FAILED,
         attempt(2, False, State.RESTARTING),
     ),
@@ -436,7 +436,13 @@ CASES: tuple[Case, ...] = (
     Case(
         "progress after restoring an old checkpoint is not a crash loop",
         world(
-            job(status(failure_history=make_history(130, 150), highest_step=199, goodput=accounts.opened(NOW, 170))),
+            job(
+                status(
+                    failure_history=make_history(130, 150),
+                    highest_step=199,
+                    goodput=accounts.start_accounting(NOW, 170),
+                )
+            ),
             PODS,
             ONE_DEAD,
         ),
@@ -495,7 +501,9 @@ CASES: tuple[Case, ...] = (
             job(status()),
             PODS,
             {0: trains(0), 1: trains(1)},
-            nodes={"node1": Node(name="node1", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
+            nodes={
+                "node1": Node(name="node1", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")
+            },
         ),
         Reason.DRAINING,
         all_of(

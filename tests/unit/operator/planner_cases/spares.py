@@ -5,7 +5,7 @@ from typing import Any
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import GpuFault, Report
-from ciuic_operator.core.model import CreatePod, DeletePod, GiveSlot, Node, Plan, Pod, World
+from ciuic_operator.core.model import CreatePod, DeletePod, Node, Plan, Pod, PromoteSpare, World
 from tests.support.builders import (
     NOW,
     AgentState,
@@ -47,7 +47,7 @@ def idle_report(attempt: int = 1, **fields: Any) -> Report:
 
 
 def with_spare_count(number: int, base: World) -> World:
-    watchdog = base.job.watching.model_copy(update={"spares": number})
+    watchdog = base.job.watchdog_config.model_copy(update={"spares": number})
     return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update={"watchdog": watchdog})))
 
 
@@ -63,7 +63,7 @@ def with_spare_reports(base: World, **reports: Report) -> World:
 def promotes(**slots: int) -> Check:
     """Check which spares are promoted. `n3=1` means that the spare with incarnation 3 gets slot 1."""
     wanted = {f"tiny-spare-{number[1:]}": slot for number, slot in slots.items()}
-    return lambda plan: {a.name: a.slot for a in plan.actions if isinstance(a, GiveSlot)} == wanted
+    return lambda plan: {a.name: a.slot for a in plan.actions if isinstance(a, PromoteSpare)} == wanted
 
 
 def lost_slot_world(*spares: Pod, **reports: Report) -> World:
@@ -106,7 +106,7 @@ CASES: tuple[Case, ...] = (
         lost_slot_world(spare(3), n3=idle_report()),
         Reason.SPARE_PROMOTED,
         lambda p: (
-            p.status.next_incarnation == 6 and [a.incarnation for a in p.actions if isinstance(a, GiveSlot)] == [5]
+            p.status.next_incarnation == 6 and [a.incarnation for a in p.actions if isinstance(a, PromoteSpare)] == [5]
         ),
     ),
     Case(
@@ -167,7 +167,9 @@ CASES: tuple[Case, ...] = (
         "a spare on a terminating node is skipped",
         replace(
             lost_slot_world(spare(3), n3=idle_report()),
-            nodes={"node3": Node(name="node3", ready=True, unreachable=False, leaving="karpenter.sh/disrupted")},
+            nodes={
+                "node3": Node(name="node3", ready=True, unreachable=False, termination_taint="karpenter.sh/disrupted")
+            },
         ),
         Reason.CREATING_PODS,
         NEW_POD,
@@ -207,7 +209,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a rejected spare is reported and not retried immediately",
-        training_world(1, refused="exceeded quota"),
+        training_world(1, pod_rejection="exceeded quota"),
         Reason.TRAINING,
         all_of(no_action, lambda p: any("exceeded quota" in c.message for c in p.status.conditions)),
     ),

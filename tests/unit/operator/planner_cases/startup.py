@@ -47,7 +47,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "a quota refusal is reported, and one pod is retried",
-        world(job(), refused="pods is forbidden: exceeded quota: pods"),
+        world(job(), pod_rejection="pods is forbidden: exceeded quota: pods"),
         Reason.POD_CONFIG_ERROR,
         all_of(creates(0), message_contains("exceeded quota"), lambda p: p.urgent),
     ),
@@ -68,7 +68,7 @@ CASES: tuple[Case, ...] = (
         world(
             job(NEW_STATUS),
             (pod(0, phase="Pending", waiting_reason="ContainerCreating"), pod(1)),
-            held_up={pod(0).uid: 'FailedMount: configmap "helo" not found'},
+            startup_warnings={pod(0).uid: 'FailedMount: configmap "helo" not found'},
         ),
         Reason.POD_CONFIG_ERROR,
         message_contains("tiny-0-0", 'FailedMount: configmap "helo" not found'),

@@ -32,7 +32,7 @@ from tests.unit.operator.planner_cases.fixtures import (
 
 def with_changed_pattern(base: World) -> World:
     """Change the log rule's pattern in the spec while the agents still report the old one."""
-    original = base.job.watching
+    original = base.job.watchdog_config
     rules = tuple(rule.model_copy(update={"pattern": "^boom!$"}) for rule in original.log_rules)
     watchdog = original.model_copy(update={"log_rules": rules})
     return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update={"watchdog": watchdog})))
@@ -48,7 +48,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "pods of another installation are replaced at the next restart",
-        world(job(restarting()), (pod(0, hub="wss://there#1"), pod(1)), {1: quiet(1, 2)}),
+        world(job(restarting()), (pod(0, server_identity="wss://there#1"), pod(1)), {1: quiet(1, 2)}),
         Reason.CREATING_PODS,
         deletes("tiny-0-0"),
     ),
@@ -338,7 +338,7 @@ CASES: tuple[Case, ...] = (
     ),
     Case(
         "an unscheduled pod is recreated when exclusions change",
-        world(job(NUMBERED), (pod(0), pod(1, node=None, phase="Pending", avoids=("node7",)))),
+        world(job(NUMBERED), (pod(0), pod(1, node=None, phase="Pending", excluded_nodes=("node7",)))),
         Reason.CREATING_PODS,
         all_of(deletes("tiny-1-1"), message_contains("excluded nodes: none")),
     ),
@@ -347,7 +347,7 @@ CASES: tuple[Case, ...] = (
         exclude_nodes(
             world(
                 job(NUMBERED),
-                (pod(0), pod(1, node=None, phase="Pending", unschedulable="0/2 nodes", avoids=("node7",))),
+                (pod(0), pod(1, node=None, phase="Pending", unschedulable="0/2 nodes", excluded_nodes=("node7",))),
             ),
             "node7",
         ),
