@@ -1298,8 +1298,8 @@ spec:
                       annotation ciuic.io/checkpoint-path.
                     maxLength: 1024
                     x-kubernetes-validations:
-                    - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; write
-                        for example s3://my-bucket/deepseek-ckpts
+                    - message: checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters; for
+                        example, use s3://my-bucket/deepseek-ckpts
                       rule: self.matches('^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?$')
                   run:
                     type: string

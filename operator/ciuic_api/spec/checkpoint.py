@@ -87,7 +87,7 @@ class Checkpoint(Schema):
                 cel(
                     f"self.matches('^{S3_URI_PATTERN}$')",
                     "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
-                    " write for example s3://my-bucket/deepseek-ckpts",
+                    " for example, use s3://my-bucket/deepseek-ckpts",
                 )
             ),
         ),

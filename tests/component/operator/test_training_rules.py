@@ -104,7 +104,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"deepspeed": {"zero_optimization": {"stage": 0}}}, "zero_optimization.stage must be from 1 to 3"),
         (
             {"deepspeed": {"zero_optimization": {"stage": 2, "offload_param": {"device": "cpu"}}}},
-            "training.deepspeed.zero_optimization.offload_param needs stage 3: below it",
+            "training.deepspeed.zero_optimization.offload_param needs stage 3: lower stages",
         ),
         ({"deepspeed": {"zero_optimization": {"offload_param": {"device": "disk"}}}}, 'values: "none", "cpu"'),
         (
@@ -123,7 +123,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
                     "prometheus": {"url": "prometheus:9090", "utilization": "x", "freeMemory": "y"},
                 }
             },
-            "training.accumulation.prometheus.url must begin with http:// or https://; write for example",
+            "training.accumulation.prometheus.url must begin with http:// or https://; for example, use",
         ),
         (
             {"accumulation": {"mode": "Dynamic"}},
@@ -139,28 +139,28 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ),
         (
             {"microBatchSize": 1, "autoRankWeights": True},
-            "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize",
+            "training.rankWeights and autoRankWeights require a microBatchSize above 1",
         ),
         (
             {"microBatchSize": "auto", "gradientAccumulation": 8, "rankWeights": [1, 2]},
-            "training.rankWeights and autoRankWeights need a number above 1 as microBatchSize",
+            "training.rankWeights and autoRankWeights require a microBatchSize above 1",
         ),
         ({"sequenceLength": 4}, "training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common"),
         ({"sequenceLength": "long"}, "training.sequenceLength must be from 8 to 1048576, or auto"),
-        ({"microBatchSize": "auto"}, "gradientAccumulation says how many these are; raise it, 16 is a start"),
+        ({"microBatchSize": "auto"}, "requires gradientAccumulation above 1; set it to the number of samples"),
         (
             {"microBatchSize": "auto", "deepspeed": {"zero_optimization": {"stage": 2}}},
-            "gradientAccumulation says how many these are",
+            "requires gradientAccumulation above 1",
         ),
         (
             {"microBatchSize": 1, "autoRankWeights": True, "deepspeed": {"gradient_accumulation_steps": 4}},
-            "rankWeights and autoRankWeights need a number above 1 as microBatchSize",
+            "rankWeights and autoRankWeights require a microBatchSize above 1",
         ),
         ({"microBatchSize": "all"}, "training.microBatchSize must be from 1 to 65536, or auto"),
         ({"microBatchSize": 0}, "training.microBatchSize must be from 1 to 65536, or auto"),
         (
             {"microBatchSize": "auto", "gradientAccumulation": 8, "accumulation": {"mode": "ByStep"}},
-            "training.microBatchSize auto divides the samples of a step, whose number must be fixed",
+            "training.microBatchSize auto requires a fixed number of samples per step",
         ),
         ({"profile": {"fromStep": 101}}, "training.profile.fromStep must not exceed steps; lower it"),
         ({"linearPrecision": {"bf16": ["lm_head"]}}, "training.linearPrecision.bf16 requires precision fp8; set that"),
