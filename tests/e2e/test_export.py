@@ -18,19 +18,19 @@ HELD_OUT_LOSS = f"""
 import torch, transformers
 from pathlib import Path
 from ciuic_api.training.spec import Training
-from ciuic_trainer.train.data.dataset import Split, TokenSplit, batch
-from ciuic_trainer.train.model.document_mask import positions
+from ciuic_trainer.train.data.dataset import Split, TokenSplit, read_batch
+from ciuic_trainer.train.model.document_mask import compute_position_ids
 from ciuic_trainer.train.data.mixture import Mixture
-from ciuic_trainer.train.data.sampler import sample_order
+from ciuic_trainer.train.data.sampler import build_sample_order
 from ciuic_trainer.train.data.sources import LocalFiles
 training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 20, "batches": 2}}}})
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))
 split = TokenSplit([files], Split.HELD_OUT, training.sequence_length)
 samples = training.eval.batches * training.micro_batch_size * {WORLD_SIZE}
-tokens = torch.from_numpy(batch(split, sample_order(split.sizes, training.seed, Mixture()), 0, samples))
+tokens = torch.from_numpy(read_batch(split, build_sample_order(split.sizes, training.seed, Mixture()), 0, samples))
 with torch.no_grad():
-    places = positions(tokens, files.manifest.end_token)
+    places = compute_position_ids(tokens, files.manifest.end_token)
     loss = model(input_ids=tokens, position_ids=places, labels=tokens).loss
 print("dtype", model.lm_head.weight.dtype, "loss", float(loss))
 tokenizer = transformers.AutoTokenizer.from_pretrained("/models/tiny")

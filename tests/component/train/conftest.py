@@ -1,4 +1,4 @@
-"""The fork server, a real text, tokenized once, and a real S3 server, for the trainer's component tests."""
+"""Provides the fork server, a tokenized dataset and a real S3 server for the trainer's component tests."""
 
 import pydoc_data.topics
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ def context() -> ForkServerContext:
 
 @pytest.fixture(scope="session")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Python's own manual, half a megabyte of English that every Python brings."""
+    """Tokenize the Python manual, which is half a megabyte of English text in every Python installation."""
     folder = tmp_path_factory.mktemp("data")
     text = folder / "manual.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values()))
@@ -31,7 +31,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
-    monkeypatch.setattr(store, "READ_SECONDS", GUARD_SECONDS)  # it may stand still for a while where much else runs
+    monkeypatch.setattr(store, "READ_SECONDS", GUARD_SECONDS)  # The server can be slow under load.
     gateway = Gateway(tmp_path / "s3")
     gateway.start()
     for name, value in gateway.environment().items():

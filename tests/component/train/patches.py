@@ -1,4 +1,4 @@
-"""What tests put into a rank to see inside of it. Called in the rank's process, before it begins."""
+"""Patches that run in a rank's process before training, to fake hardware or print internal state."""
 
 import importlib
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def with_fp16(*then: Any) -> None:
-    """A CPU is taken for one that has it: slower ones compute it all the same."""
+    """Report fp16 support on any CPU, which then emulates it, and apply further patches."""
     import torch
 
     operators: Any = torch.ops.mkldnn
@@ -16,7 +16,7 @@ def with_fp16(*then: Any) -> None:
 
 
 def with_fp8(*then: Any) -> None:
-    """A CPU is taken for a device that has it, and no layer for too small."""
+    """Report FP8 support on a CPU, remove the minimum layer size and apply further patches."""
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.has_fp8 = property(lambda _: True)
     layers: Any = importlib.import_module("ciuic_trainer.train.model.linear_precision")
@@ -26,7 +26,7 @@ def with_fp8(*then: Any) -> None:
 
 
 def after_build(look: Any) -> None:
-    """`look(engine)`, as soon as there is one."""
+    """Call `inspect_engine(engine)` as soon as the engine is built."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
@@ -39,7 +39,7 @@ def after_build(look: Any) -> None:
 
 
 def print_state_bytes() -> None:
-    """STATE BYTES: of everything that stays from step to step."""
+    """Print a STATE BYTES line with the size of all tensors that persist between steps."""
 
     def look(engine: Any) -> None:
         optimizer = engine.wrapped.optimizer
@@ -55,7 +55,7 @@ def print_state_bytes() -> None:
 
 
 def print_experts_held() -> None:
-    """EXPERTS: how many of a layer this rank gathers."""
+    """Print an EXPERTS line with the number of experts per layer that this rank gathers."""
 
     def look(engine: Any) -> None:
         shapes = [list(parameter.ds_shape) for name, parameter in engine.module.named_parameters() if "gate_up" in name]
@@ -65,7 +65,7 @@ def print_experts_held() -> None:
 
 
 def compare_with_pretrained(folder: Path) -> None:
-    """SAME or OTHER: the weights before the first step, and those that transformers loads from the folder."""
+    """Print SAME if the initial weights equal those that transformers loads from the directory, otherwise OTHER."""
 
     def look(engine: Any) -> None:
         import deepspeed
@@ -89,7 +89,7 @@ def compare_with_pretrained(folder: Path) -> None:
 
 
 def print_bytes_read() -> None:
-    """READ: of files with weights to begin with, by this rank."""
+    """Print a READ line with the number of bytes of pretrained weights that this rank read."""
     files: Any = importlib.import_module("ciuic_trainer.train.model.weight_files")
     sizes: list[int] = []
 

@@ -1,4 +1,4 @@
-"""However many micro-steps a step has, its gradient is the one that a single process makes of all its samples at once."""
+"""Tests that accumulated, distributed gradients equal those of a single process on the full batch."""
 
 import importlib
 import itertools
@@ -19,13 +19,13 @@ from tests.support.processes.ranks import job
 pytestmark = pytest.mark.component
 
 END_TOKEN = 0
-"""Of a tokenizer that is made of the texts."""
+"""A tokenizer trained by `ciuic-tokenize` uses this end token."""
 BALANCE_FACTOR = 0.1
 STAGES = [{"fromStep": 1, "factor": 1.5}, {"fromStep": 2, "factor": 0.5}, {"fromStep": 3, "factor": 2}]
 
 
 def compare_with_one_process() -> None:
-    """In each rank: before every update, rank 0 computes the gradient anew with a model that knows no ranks."""
+    """Make rank 0 recompute the gradient with an unsharded model before every update, and print the difference."""
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
@@ -76,8 +76,8 @@ def compare_with_one_process() -> None:
     Stepper.run_step = make  # type: ignore[method-assign]
 
 
-def test_gradients_are_those_of_one_process(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Also where one rank has three times as many samples as the other, and with a balance loss."""
+def test_gradients_match_a_single_process(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """The ranks have unequal batch sizes, and the auxiliary loss is enabled."""
     stages = {"mode": "ByStep", "stages": STAGES}
     fields = training(
         data,
@@ -101,10 +101,10 @@ def test_gradients_are_those_of_one_process(context: ForkServerContext, data: Pa
 def test_gradients_of_16_bits_are_summed_in_fp32(
     context: ForkServerContext, data: Path, tmp_path: Path, precision: str
 ) -> None:
-    """By two ranks as by one in two micro-steps: to the last bit."""
+    """Two ranks must give bitwise the same losses as one rank with two micro-steps."""
     losses = []
     for ranks in (1, 2):
-        # ZeRO takes the mean over ranks: with half the scale, two of them compute the same numbers as one
+        # ZeRO averages over ranks, so two ranks need half the loss scale to compute the same values.
         scale = {"loss_scale": 2**16 // ranks} if precision == "fp16" else {}
         fields = training(
             data,
@@ -124,11 +124,11 @@ def test_gradients_of_16_bits_are_summed_in_fp32(
 
 IDLE, BUSY, SHORT = (40.0, 50.0), (90.0, 50.0), (90.0, 1.0)
 LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: SHORT}
-"""What rank 0 reads during each step."""
+"""Rank 0 receives these GPU load readings, by step."""
 
 
 def read_loads(first_step: int) -> None:
-    """Instead of asking Prometheus. Rank 1 has nobody to ask."""
+    """Replace the Prometheus monitor on rank 0 with fixed readings."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     steps = itertools.count(first_step)
 
@@ -142,7 +142,7 @@ def read_loads(first_step: int) -> None:
     loop.LoadMonitor = Played
 
 
-def test_all_ranks_follow_what_rank_0_reads_and_a_resumed_job_goes_on_with_it(
+def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     """The checkpoint is made between the second and the third idle step."""

@@ -1,4 +1,4 @@
-"""Every rank holds the same where it must, whatever the world size, and one that does not is named."""
+"""Tests cross-rank consistency checks and deterministic training."""
 
 import os
 import sys
@@ -23,7 +23,7 @@ def sentences(*cases: dict[str, list[int]]) -> list[str | None]:
     return [describe_mismatch(case) for case in cases]
 
 
-def test_the_minority_is_named(context: ForkServerContext) -> None:
+def test_mismatch_names_the_minority_ranks(context: ForkServerContext) -> None:
     cases: list[dict[str, list[int]]] = [
         {"a": [1, 1, 1]},
         {"a": [1, 1], "b": [7, 8]},
@@ -32,20 +32,20 @@ def test_the_minority_is_named(context: ForkServerContext) -> None:
     ]
     assert call(context, sentences, *cases) == [
         None,
-        "rank 1 of 2 has another b than rank 0",
-        "rank 0 of 4 has another a than rank 1",
-        "rank 1, 2 of 4 has another a than rank 0",
+        "rank 1 of 2 has a different b than rank 0",
+        "rank 0 of 4 has a different a than rank 1",
+        "rank 1, 2 of 4 has a different a than rank 0",
     ]
 
 
-def test_a_rank_that_drifts_ends_the_attempt_before_its_checkpoint(
+def test_mismatch_fails_the_attempt_before_a_checkpoint_is_written(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, training(data, steps=9), memory_every=4) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {3: "buffer"}))
         assert attempt.wait() == (1, 1), attempt.outputs()
         for rank in (0, 1):
-            assert f"step 4: rank 1 of 2 has another buffer.{DRIFTING_BUFFER} than rank 0" in attempt.output(rank)
+            assert f"step 4: rank 1 of 2 has a different buffer.{DRIFTING_BUFFER} than rank 0" in attempt.output(rank)
             assert running.held(rank) == []
 
 
@@ -53,7 +53,7 @@ def test_a_rank_that_drifts_ends_the_attempt_before_its_checkpoint(
 def test_every_world_size_starts_with_the_same_model_and_samples(
     context: ForkServerContext, data: Path, tmp_path: Path, world_size: int
 ) -> None:
-    """Twelve samples in the first step of each; their mean loss is the same but for the order of summation."""
+    """The first step always has twelve samples, so the mean loss differs only by summation order."""
     starts = []
     for size in (2, world_size):
         fields = training(data, steps=1, microBatchSize=12 // size, gradientAccumulation=1, eval={"everySteps": 0})
@@ -77,7 +77,7 @@ def settings_after() -> dict[str, Any]:
     return found | {"torch": torch.are_deterministic_algorithms_enabled()}
 
 
-def test_deterministic_settings_leave_what_is_set(context: ForkServerContext) -> None:
+def test_deterministic_mode_keeps_existing_environment_values(context: ForkServerContext) -> None:
     assert call(context, settings_after) == {
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
         "NCCL_ALGO": "Tree",
@@ -90,7 +90,7 @@ def with_two_threads() -> None:
     os.environ["OMP_NUM_THREADS"] = "2"
 
 
-def test_a_deterministic_training_is_the_same_each_time(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_deterministic_training_is_reproducible(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Otherwise two threads add the gradients of a token's four experts in any order."""
     little: dict[str, Any] = {
         "steps": 3,
@@ -109,7 +109,7 @@ def test_a_deterministic_training_is_the_same_each_time(context: ForkServerConte
 
 
 def with_a_gpu() -> None:
-    """The rank says how it would compute there, and leaves."""
+    """Fake a GPU, print whether deterministic algorithms are enabled, and exit."""
     import torch
 
     def leave(_rank: int) -> None:
@@ -121,7 +121,7 @@ def with_a_gpu() -> None:
 
 
 @pytest.mark.parametrize("deterministic", [True, False])
-def test_a_gpu_is_deterministic_if_asked(
+def test_gpu_determinism_follows_the_spec(
     context: ForkServerContext, data: Path, tmp_path: Path, deterministic: bool
 ) -> None:
     fields = training(data, deterministic=deterministic)

@@ -1,4 +1,4 @@
-"""Which checkpoint is noted as the best: only one that was evaluated as it is."""
+"""Tests the selection of the best checkpoint by evaluation loss."""
 
 import math
 from multiprocessing.context import ForkServerContext
@@ -25,5 +25,5 @@ def noted() -> list[int | None]:
     return found
 
 
-def test_the_best_is_one_that_was_evaluated(context: ForkServerContext) -> None:
+def test_best_checkpoint_must_be_evaluated_at_its_own_step(context: ForkServerContext) -> None:
     assert call(context, noted) == [None, None, 10, 10, 20, 20]

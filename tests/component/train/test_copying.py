@@ -1,4 +1,4 @@
-"""Training goes on before a copy has its checksum, and no copy is lost or taken for whole because of that."""
+"""Tests that committing snapshots in the background neither loses a snapshot nor exposes an incomplete one."""
 
 import atexit
 import hashlib
@@ -26,7 +26,7 @@ ELEMENTS = 1 << 22
 
 
 class Rank:
-    """The only one of its job. Its state is one tensor, full of the number of the step."""
+    """Simulates a single-rank job whose state is one tensor filled with the step number."""
 
     def __init__(self, folder: Path) -> None:
         import torch
@@ -39,14 +39,14 @@ class Rank:
         env = alone(folder)
         self.weights = torch.zeros(ELEMENTS)
         self.state = Snapshot({"weights": self.weights}, {})
-        self.copying = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
-        self.copying.prepare(self.state)
+        self.writer = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
+        self.writer.prepare(self.state)
 
     def step(self, number: int, *, final: bool = False) -> None:
         self.weights.fill_(number)
-        copy = self.copying.reserve(number, final=final, stopping=False)
+        copy = self.writer.reserve(number, final=final, stopping=False)
         assert copy is not None
-        self.copying.write(copy, number, self.state)
+        self.writer.write(copy, number, self.state)
 
 
 def tier(folder: Path) -> MemoryTier:
@@ -58,7 +58,7 @@ def held(folder: Path) -> list[int]:
 
 
 def before_each_checksum(do: Callable[[], object]) -> None:
-    """Of a payload; those of headers are small."""
+    """Run a callback before each payload checksum. Header checksums are recognized by their size and ignored."""
     checksum = zlib.crc32
 
     def crc32(data: Any, *start: int) -> int:
@@ -81,10 +81,10 @@ def goes_on(folder: Path) -> None:
     rank.weights.fill_(7)
     trained.set()
     rank.step(2, final=True)
-    assert held(folder) == [2, 1], "the last one is complete when it is said to be, and the one before it is not lost"
+    assert held(folder) == [2, 1], "a final write commits both snapshots before it returns"
 
 
-def test_training_goes_on_before_the_checksum(context: ForkServerContext, tmp_path: Path) -> None:
+def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_path: Path) -> None:
     call(context, goes_on, tmp_path)
     for step in (1, 2):
         pinned, payload = tier(tmp_path).open_verified(CheckpointId(step, 1))
@@ -103,7 +103,7 @@ def breaks(folder: Path) -> None:
         rank.step(2)
 
 
-def test_what_goes_wrong_is_raised_at_the_next_copy(context: ForkServerContext, tmp_path: Path) -> None:
+def test_commit_error_is_raised_at_the_next_snapshot(context: ForkServerContext, tmp_path: Path) -> None:
     call(context, breaks, tmp_path)
     assert held(tmp_path) == []
 
@@ -131,10 +131,10 @@ def is_killed(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("end", "code"), [(leaves, 0), (is_killed, -signal.SIGKILL)])
-def test_a_rank_that_ends_before_the_checksum_leaves_whole_copies(
+def test_exit_during_the_checksum_leaves_only_complete_snapshots(
     context: ForkServerContext, tmp_path: Path, end: Callable[[Path], None], code: int
 ) -> None:
-    """One that leaves by itself also that of its last step."""
+    """A normal exit also completes the pending snapshot."""
     process = context.Process(target=end, args=(tmp_path,))
     process.start()
     process.join()

@@ -1,4 +1,4 @@
-"""Ranks that read their tokens from S3, by way of a cache that never holds all of them, see what others read from a folder."""
+"""Tests training on data from S3, through a cache that is smaller than the dataset."""
 
 import shutil
 from multiprocessing.context import ForkServerContext
@@ -27,7 +27,9 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gateway:
     return gateway
 
 
-def test_they_learn_the_same(context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway) -> None:
+def test_s3_and_local_data_give_the_same_losses(
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway
+) -> None:
     tokens = tmp_path / "tokens"
     tokenize([data.parent / "manual.txt"], tokens, Options(held_out_every=10, shard_tokens=2_000))
     shards = [shard.tokens for shard in read_manifest(tokens).shards if shard.split is Split.TRAIN]

@@ -1,4 +1,4 @@
-"""The DeepSpeed configurations that people paste train, do what they say, and resume to the last bit."""
+"""Tests that common DeepSpeed configurations take effect, train and resume bitwise exactly."""
 
 import importlib
 import json
@@ -34,7 +34,7 @@ LITTLE: dict[str, Any] = {
 
 
 def print_engine() -> None:
-    """ENGINE with what DeepSpeed made of its configuration."""
+    """Print an ENGINE line with DeepSpeed's effective configuration."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
@@ -81,13 +81,13 @@ def maps() -> str:
 
 
 def scale_settings(scaler: Any) -> dict[str, float]:
-    """Of DeepSpeed's loss scaler: a fixed one has the scale alone."""
+    """Return the settings of a DeepSpeed loss scaler. A static scaler has only the scale."""
     names = ("cur_scale", "scale_window", "delayed_shift", "min_scale")
     return {name: getattr(scaler, name) for name in names if hasattr(scaler, name)}
 
 
 def engine_of(attempt: Attempt) -> dict[str, Any]:
-    """What print_engine printed."""
+    """Parse the ENGINE line from the output of rank 0."""
     found: dict[str, Any] = json.loads(re.findall(r"^ENGINE (.*)$", attempt.output(0), re.MULTILINE)[0])
     return found
 
@@ -98,7 +98,7 @@ def engine_of(attempt: Attempt) -> dict[str, Any]:
         pytest.param(
             FP8_BLOCK,
             {"stage": 3, "fp16": False, "bf16": True, "offload_param": "cpu", "offload_optimizer": None},
-            "fp8 was asked for, which cpu does not have",
+            "Using bf16 instead of fp8, which cpu does not support",
             with_fp16,
             id="fp8 with parameter offload, on a device without it",
         ),
@@ -128,7 +128,7 @@ def engine_of(attempt: Attempt) -> dict[str, Any]:
         ),
     ],
 )
-def test_it_trains_and_resumes_exactly(
+def test_configuration_trains_and_resumes_exactly(
     context: ForkServerContext,
     data: Path,
     tmp_path: Path,
@@ -159,7 +159,7 @@ def test_it_trains_and_resumes_exactly(
 
 
 def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
-    """What DeepSpeed makes of the settings that it is handed, on a device that has fp16."""
+    """Return the settings of the loss scaler that DeepSpeed builds from an fp16 configuration."""
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
@@ -179,8 +179,8 @@ def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
     )
 
 
-def test_the_loss_scale_is_the_one_that_was_asked_for(context: ForkServerContext) -> None:
-    """Whether it moves or is fixed."""
+def test_loss_scale_settings_are_applied(context: ForkServerContext) -> None:
+    """This covers both dynamic and static loss scaling."""
     dynamic = {
         "loss_scale": 0,
         "initial_scale_power": 12,
@@ -194,7 +194,7 @@ def test_the_loss_scale_is_the_one_that_was_asked_for(context: ForkServerContext
 
 
 def scales_after_a_change() -> list[float]:
-    """Of a job that was suspended in fp16, bf16 and fp16 with a fixed scale, and goes on in each of them."""
+    """Return the loss scale after resuming, for every pair of dynamic fp16, bf16 and static fp16."""
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
 
@@ -222,7 +222,7 @@ def test_a_changed_precision_has_its_own_loss_scale(context: ForkServerContext) 
     assert call(context, scales_after_a_change) == [2.0**7, 1.0, 16.0, *others, *others]
 
 
-def test_an_overflow_lowers_the_scale_and_is_no_bad_step(
+def test_overflow_lowers_the_scale_without_triggering_the_guards(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     scale = {"hysteresis": 1, "loss_scale_window": 4, "initial_scale_power": 24, "min_loss_scale": 2}
@@ -243,8 +243,8 @@ def test_an_overflow_lowers_the_scale_and_is_no_bad_step(
     assert again.items() <= records.items() and {applied for _, applied in again.values()} == {True, False}
 
 
-def test_a_loss_scale_that_rises_halves_no_gradient(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """DeepSpeed raises it before it takes it out of them."""
+def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """By default, DeepSpeed raises the scale before it unscales the gradients."""
     scale = {"hysteresis": 1, "loss_scale_window": 2, "initial_scale_power": 4}
     fields = training(data, gradientClipping=0, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
     with job(context, tmp_path, fields, patch=with_fp16) as running:
@@ -256,14 +256,14 @@ def test_a_loss_scale_that_rises_halves_no_gradient(context: ForkServerContext, 
 
 
 @pytest.mark.parametrize(
-    ("scale", "told"),
+    ("scale", "final_scale"),
     [({"loss_scale": 128}, 128), ({"initial_scale_power": 2, "min_loss_scale": 2, "hysteresis": 1}, 2)],
-    ids=["a fixed scale", "the lowest one"],
+    ids=["a fixed scale", "the minimum scale"],
 )
-def test_overflows_that_no_lower_scale_ends_are_bad_steps(
-    context: ForkServerContext, data: Path, tmp_path: Path, scale: dict[str, float], told: int
+def test_overflows_at_the_lowest_scale_are_bad_steps(
+    context: ForkServerContext, data: Path, tmp_path: Path, scale: dict[str, float], final_scale: int
 ) -> None:
-    """Else every step would be skipped, and the job end well with the weights it began with."""
+    """Otherwise every step would be skipped, and the job would succeed with its initial weights."""
     fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
     faults = dict.fromkeys(range(3, STEPS + 1), "gradient")
     with job(context, tmp_path, fields, patch=with_fp16) as running:
@@ -272,5 +272,5 @@ def test_overflows_that_no_lower_scale_ends_are_bad_steps(
     bad = [(record["step"], record["verdict"]) for record in attempt.records("guard")]
     first = 3 if "loss_scale" in scale else 4
     assert bad == [(step, "GradientNotFinite") for step in range(first, first + 3)]
-    where = f"the gradient of {POISONED_PARAMETER} under a loss scale of {told}"
-    assert f"steps {first} to {first + 2} were bad in a row" in attempt.output(0) and where in attempt.output(0)
+    where = f"the gradient of {POISONED_PARAMETER} under a loss scale of {final_scale}"
+    assert f"steps {first} to {first + 2} were all skipped" in attempt.output(0) and where in attempt.output(0)

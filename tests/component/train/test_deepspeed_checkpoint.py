@@ -1,4 +1,4 @@
-"""Files as DeepSpeed writes them, made by hand: what is cut out of them, and which are refused."""
+"""Tests reading native DeepSpeed checkpoints, using handcrafted files."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.component
 
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_{}_mp_rank_00_optim_states.pt"
 STRETCHES = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]
-"""Of two ranks: a parameter of three elements, a gap of one, and a parameter of two."""
+"""The flat partitions of two ranks hold a three-element parameter, one padding element and a two-element parameter."""
 
 
 def write(folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], object] = lambda *_: None) -> Path:
-    """A checkpoint of stage 2. `change` alters the model's file, and what each rank's optimizer wrote."""
+    """Write a ZeRO stage 2 checkpoint. `change` can modify the model state and each rank's optimizer state."""
     for rank, values in enumerate(STRETCHES):
         model = {
             "param_shapes": [{"long": torch.Size([3]), "short": torch.Size([2, 1])}],
@@ -48,15 +48,15 @@ def test_ranks_hold_their_part_of_each_parameter(tmp_path: Path) -> None:
     assert first["parameters.0"].tolist() == [1, 2, 4] and second["parameters.0"].tolist() == [3, 0, 5]
     assert first["exp_avg.0"].tolist() == [10, 20, 40] and second["exp_avg_sq.0"].tolist() == [9, 0, 25]
     assert first["buffer.bias"].dtype is torch.float32 and first["buffer.places"].dtype is torch.int64
-    assert saved.optimizer_step() == 6, "those that were applied"
+    assert saved.optimizer_step() == 6, "skipped steps are not counted"
 
 
 def without_padding(_: dict[str, Any], optimizer: dict[str, Any]) -> None:
-    """By a version of DeepSpeed that leaves no gaps."""
+    """Imitate an older DeepSpeed version that writes no alignment padding."""
     del optimizer["param_alignment_paddings"]
 
 
-def test_older_versions_leave_no_gaps(tmp_path: Path) -> None:
+def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
     saved = DeepSpeedCheckpoint(write(tmp_path, without_padding))
     assert saved.read_tensors(0)["parameters.0"].tolist() == [1, 2, 0]
 
@@ -80,7 +80,7 @@ def test_older_versions_leave_no_gaps(tmp_path: Path) -> None:
     ],
     ids=["no ZeRO", "no step", "no Adam", "NVMe"],
 )
-def test_what_is_not_there_is_said(tmp_path: Path, change: Callable[..., object], sentence: str) -> None:
+def test_missing_state_is_reported(tmp_path: Path, change: Callable[..., object], sentence: str) -> None:
     with pytest.raises(ExportError, match=sentence):
         DeepSpeedCheckpoint(write(tmp_path, change)).read_tensors(0)
 
@@ -92,7 +92,7 @@ def test_files_of_two_runs_are_not_mixed(tmp_path: Path) -> None:
         DeepSpeedCheckpoint(saved).read_tensors(0)
 
 
-def test_a_file_that_was_cut_off_is_named(tmp_path: Path) -> None:
+def test_truncated_file_is_reported(tmp_path: Path) -> None:
     saved = write(tmp_path)
     cut = saved / OPTIMIZER.format(0)
     cut.write_bytes(cut.read_bytes()[:100])

@@ -1,4 +1,4 @@
-"""What a model says of a document does not depend on the documents beside it; one of which it would is refused."""
+"""Tests that documents packed into one sample cannot attend to each other."""
 
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.component
 
 END = 0
 NEIGHBOURS = ([5, 6, 7, END], [8, 9, END, END], [3, 3, 3, 3])
-"""The last one does not end: its text goes on."""
+"""The last prefix has no end token, so it is part of the following document."""
 DOCUMENT = [11, 12, 13, 14, 15, END, 21, 22, 23]
 
 
 def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
-    """Of the tokens of the document, beside each neighbour."""
+    """Return the document's per-token losses after each prefix."""
     import torch
     from torch.nn.functional import cross_entropy
 
@@ -42,14 +42,14 @@ def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
 
 
 @pytest.mark.parametrize("scoring_func", ScoringFunc)
-def test_neighbours_do_not_matter(context: ForkServerContext, scoring_func: ScoringFunc) -> None:
+def test_preceding_document_does_not_affect_the_loss(context: ForkServerContext, scoring_func: ScoringFunc) -> None:
     first, second, joined = call(context, losses, scoring_func, True)
     assert first == pytest.approx(second, abs=1e-5)
-    assert joined[:5] != pytest.approx(first[:5], abs=1e-2), "a text that goes on is no neighbour"
-    assert joined[6:] == pytest.approx(first[6:], abs=1e-5), "behind the end of the document there is another one"
+    assert joined[:5] != pytest.approx(first[:5], abs=1e-2), "a prefix without an end token is visible"
+    assert joined[6:] == pytest.approx(first[6:], abs=1e-5), "the next document is isolated again"
 
 
-def test_without_boundaries_they_would(context: ForkServerContext) -> None:
+def test_preceding_document_affects_the_loss_without_isolation(context: ForkServerContext) -> None:
     first, second, _ = call(context, losses, ScoringFunc.SIGMOID, False)
     assert first != pytest.approx(second, abs=1e-2)
 
@@ -64,7 +64,7 @@ def places() -> list[list[int]]:
     ).tolist()
 
 
-def test_positions_start_anew(context: ForkServerContext) -> None:
+def test_positions_restart_at_each_document(context: ForkServerContext) -> None:
     assert call(context, places) == [[0, 1, 2, 0, 1, 0, 0, 1], [0, 0, 1, 2, 3, 4, 5, 6]]
 
 
@@ -79,12 +79,13 @@ MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
 }
 
 
-def test_a_model_whose_documents_see_each_other_is_refused(
-    context: ForkServerContext, data: Path, tmp_path: Path
-) -> None:
+def test_model_without_document_isolation_is_rejected(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     model = {"config": MASKS_WITHOUT_POSITIONS, "parameters": 250_000}
     with job(context, tmp_path, training(data, model=model, **LITTLE | {"steps": 1})) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
     for rank in (0, 1):
-        assert f"rank {rank}: training.model.config.model_type is 'opt', a model whose " in attempt.output(rank)
+        assert (
+            f"rank {rank}: training.model.config.model_type is 'opt', a model that cannot isolate "
+            in attempt.output(rank)
+        )

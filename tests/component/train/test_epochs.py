@@ -1,4 +1,4 @@
-"""When every sample was used once, the generators begin anew, from seed, epoch and rank."""
+"""Tests that random number generators are reseeded from seed, epoch and rank at each epoch."""
 
 import pydoc_data.topics
 from multiprocessing.context import ForkServerContext
@@ -20,7 +20,7 @@ SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
 
 
 def generator(epoch: int, rank: int) -> bytes:
-    """torch's, as it stands at the beginning of the epoch."""
+    """Return PyTorch's RNG state at the start of an epoch."""
     import torch
 
     from ciuic_trainer.train.base.device import Device, seed_everything
@@ -29,12 +29,12 @@ def generator(epoch: int, rank: int) -> bytes:
     return bytes(torch.get_rng_state().numpy())
 
 
-def test_generators_are_seeded_again(context: ForkServerContext, tmp_path: Path, s3: Gateway) -> None:
+def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_path: Path, s3: Gateway) -> None:
     text = tmp_path / "short.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values())[:20_000])
     manifest = tokenize([text], tmp_path / "tokens", Options(document_lines=8, held_out_every=2))
     samples = (manifest.tokens(Split.TRAIN) - 1) // LENGTH
-    steps = samples // SAMPLES_PER_STEP + 1  # the last one enters the second epoch
+    steps = samples // SAMPLES_PER_STEP + 1  # The last step enters the second epoch.
     assert 1 < steps < 10
     fields = training(tmp_path / "tokens", seed=SEED, sequenceLength=LENGTH, **LITTLE | {"steps": steps})
     run = Run(s3, context, tmp_path / "tokens", tmp_path)
@@ -48,4 +48,6 @@ def test_generators_are_seeded_again(context: ForkServerContext, tmp_path: Path,
     with job(context, tmp_path / "one", fields | {"steps": steps + 1}, world_size=1, memory_every=steps + 1) as alone:
         resumed = run.start(alone, saved)
         assert resumed.wait() == (0,), resumed.outputs()
-        assert shard_bytes(alone, 0, "rng.torch") == found[0], "those of two ranks do not come back, but the epoch does"
+        assert shard_bytes(alone, 0, "rng.torch") == found[0], (
+            "after resharding, the RNG is seeded for the current epoch"
+        )

@@ -1,5 +1,4 @@
-"""The balance loss is the one of the papers, and it makes a router that prefers few experts use them more evenly. So does the
-bias, which moves by what each expert really got."""
+"""Tests the MoE auxiliary loss against the DeepSeek papers, and the routing bias update."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,7 +25,7 @@ SAMPLES, TOKENS, EXPERTS, CHOSEN = 3, 16, 8, 2
 
 
 def router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
-    """One that prefers the first experts, and what it is asked."""
+    """Return a router that favors the first experts, and an input of shape (tokens, hidden_size)."""
     torch.manual_seed(0)
     config = build_transformers_config(Model(scoring_func=scoring_func), TOKENS)
     made = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
@@ -39,7 +38,7 @@ def router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
 
 
 def of_v2(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
-    """Equations 23 to 25 of DeepSeek-V2, for one sequence and without the factor."""
+    """Compute equations 23 to 25 of the DeepSeek-V2 paper for one sequence, without the coefficient."""
     scores = logits.softmax(dim=1)
     total = torch.zeros(())
     for i in range(EXPERTS):
@@ -49,9 +48,9 @@ def of_v2(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
 
 
 def of_v2_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
-    """Equations 26 to 31 as well, with the factors of the paper beside the first one."""
+    """Add equations 26 to 31 of the DeepSeek-V2 paper, with coefficients relative to the expert-level one."""
     scores, half = logits.softmax(dim=1), EXPERTS // 2
-    most = 1  # the tiny model's tokens use one of two groups
+    most = 1  # The tiny model routes each token to one of two groups.
     total = of_v2(logits, chosen)
     for device in (range(half), range(half, EXPERTS)):
         f = [EXPERTS / (CHOSEN * TOKENS) * sum(int(i in row) for row in chosen.tolist()) for i in device]
@@ -62,7 +61,7 @@ def of_v2_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Te
 
 
 def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
-    """Equations 17 to 20 of DeepSeek-V3, for one sequence and without the factor."""
+    """Compute equations 17 to 20 of the DeepSeek-V3 paper for one sequence, without the coefficient."""
     scores = logits.sigmoid()
     total = torch.zeros(())
     for i in range(EXPERTS):
@@ -73,7 +72,7 @@ def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(
-    ("scoring_func", "holders", "paper"),
+    ("scoring_func", "devices", "paper"),
     [
         (ScoringFunc.SOFTMAX, 1, of_v2),
         (ScoringFunc.SOFTMAX, 2, of_v2_on_two_devices),
@@ -81,12 +80,12 @@ def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
         (ScoringFunc.SIGMOID, 2, of_v3),
     ],
 )
-def test_it_is_the_loss_of_the_paper(
-    scoring_func: ScoringFunc, holders: int, paper: Callable[..., torch.Tensor]
+def test_balance_loss_matches_the_paper(
+    scoring_func: ScoringFunc, devices: int, paper: Callable[..., torch.Tensor]
 ) -> None:
     made, hidden = router(scoring_func)
     logits, _, chosen = made(hidden)
-    ours = compute_balance_loss(made, logits, chosen, SAMPLES, holders)
+    ours = compute_balance_loss(made, logits, chosen, SAMPLES, devices)
     theirs = sum((paper(*one) for one in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(()))
     torch.testing.assert_close(ours, theirs, rtol=1e-6, atol=0)
     gradients = [torch.autograd.grad(loss, made.weight, retain_graph=True)[0] for loss in (ours, theirs)]
@@ -111,7 +110,7 @@ def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
     assert busiest[0] > 2 and busiest[-1] < 1.5, busiest
 
 
-def test_other_models_have_a_balance_loss_of_their_own() -> None:
+def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     sizes = {"vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
     experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8, "num_key_value_heads": 2}
     asked = {"output_router_logits": True, "router_aux_loss_coef": 0.5}
@@ -129,7 +128,7 @@ def test_other_models_have_a_balance_loss_of_their_own() -> None:
     assert ours.item() == pytest.approx(theirs.item(), rel=1e-5) and ours > language / (SAMPLES * TOKENS) + 0.1
 
 
-def test_a_preset_is_balanced_as_it_was_trained() -> None:
+def test_presets_default_to_their_published_coefficient() -> None:
     def factor(**fields: object) -> float:
         return Training.model_validate({"steps": 1, **fields}).get_aux_loss_coefficient()
 
@@ -140,16 +139,16 @@ def test_a_preset_is_balanced_as_it_was_trained() -> None:
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[None]:
-    """The process group of a single rank."""
+def process_group(tmp_path: Path) -> Iterator[None]:
+    """Initialize a process group with a single rank."""
     torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     yield
     torch.distributed.destroy_process_group()
 
 
-@pytest.mark.usefixtures("alone")
+@pytest.mark.usefixtures("process_group")
 @pytest.mark.parametrize("recomputed", [True, False])
-def test_the_bias_moves_by_choices_that_are_counted_once(recomputed: bool) -> None:
+def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
     torch.manual_seed(0)
     training = Training(steps=1)
     model = build_model(build_transformers_config(training.model, TOKENS))
@@ -163,7 +162,7 @@ def test_the_bias_moves_by_choices_that_are_counted_once(recomputed: bool) -> No
     balance = ExpertBalance(model, training, torch.device("cpu"))
 
     def step() -> torch.Tensor:
-        """Two micro-steps; what the router chose in their forward passes."""
+        """Run two micro-steps and return the number of tokens routed to each expert."""
         chosen = torch.zeros(EXPERTS, dtype=torch.int64)
         for _ in range(2):
             runs.clear()
@@ -171,7 +170,7 @@ def test_the_bias_moves_by_choices_that_are_counted_once(recomputed: bool) -> No
                 loss: Any = compute_loss_sum(model, torch.randint(1024, (SAMPLES, TOKENS + 1)))
             chosen += torch.bincount(runs[0], minlength=EXPERTS)
             loss.backward()
-            assert len(runs) == 1 + recomputed, "else this would show nothing"
+            assert len(runs) == 1 + recomputed, "recomputation must run the router again"
         balance.reduce_load()
         return chosen
 

@@ -1,4 +1,4 @@
-"""Tokens that travel to their experts make the same model as experts that are gathered, out of the same checkpoints."""
+"""Tests that expert parallelism gives the same results and uses the same checkpoints as plain ZeRO-3."""
 
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -19,12 +19,12 @@ pytestmark = pytest.mark.component
 @pytest.mark.parametrize(
     "balanced",
     [{"auxLossCoefficient": 0.01}, {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0}],
-    ids=["of V3", "of V2"],
+    ids=["V3", "V2"],
 )
-def test_it_goes_on_from_a_checkpoint_that_was_made_without_it(
+def test_resumes_from_a_checkpoint_without_expert_parallelism(
     context: ForkServerContext, data: Path, tmp_path: Path, balanced: dict[str, Any]
 ) -> None:
-    """And with the losses of the run that made it. A restore compares the digests of all weights and moments."""
+    """The losses must match the original run. The restore itself verifies the digests of weights and moments."""
     fields: dict[str, Any] = training(data, **LITTLE, **balanced)
     with job(context, tmp_path, fields, memory_every=MIDDLE) as running:
         gathered = running.start(1)
@@ -32,13 +32,13 @@ def test_it_goes_on_from_a_checkpoint_that_was_made_without_it(
         running.training = Training.model_validate({**fields, "expertParallel": 2})
         travelling = running.start(2, restore=CheckpointId(MIDDLE, 1), patch=print_experts_held)
         assert travelling.wait() == (0, 0), travelling.outputs()
-    assert "\nEXPERTS 4\n" in travelling.output(0), "half of the tiny model's"
+    assert "\nEXPERTS 4\n" in travelling.output(0), "each rank holds half of the experts"
     assert_alike(gathered, travelling)
 
 
 @pytest.mark.soak
-def test_neighbours_share_the_same_experts(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Two pairs of ranks, each with half of the experts."""
+def test_adjacent_ranks_shard_the_same_experts(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """Each of two pairs of ranks holds half of the experts."""
     attempts = []
     for size in (1, 2):
         fields: dict[str, Any] = training(data, expertParallel=size, microBatchSize=2, **LITTLE)
@@ -49,7 +49,7 @@ def test_neighbours_share_the_same_experts(context: ForkServerContext, data: Pat
 
 
 def assert_alike(gathered: Attempt, travelling: Attempt) -> None:
-    """In the steps that both made."""
+    """Compare losses and gradient norms on the steps that both attempts ran."""
     theirs = {record["step"]: record for record in gathered.records("step")}
     ours = travelling.records("step")
     assert ours[-1]["step"] == STEPS

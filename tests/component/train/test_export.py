@@ -1,4 +1,4 @@
-"""What the export makes of a single rank's shard, and writes. (That transformers loads it: tests/e2e/test_export.py.)"""
+"""Tests exporting a checkpoint to Hugging Face files. tests/e2e/test_export.py covers the complete command."""
 
 import json
 from pathlib import Path
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.component
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_parameters_have_their_names_of_the_hub(dtype: torch.dtype) -> None:
+def test_parameters_get_hugging_face_names(dtype: torch.dtype) -> None:
     weights = Weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))))
     assert weights.count_parameters() == 3 + 60 + 30
     found = dict(weights.iter_tensors(dtype, separate_experts=True))
@@ -44,7 +44,7 @@ def test_parameters_have_their_names_of_the_hub(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("qwen3_moe", True), ("mixtral", False), ("llama", False)])
-def test_experts_are_written_as_transformers_finds_them(tmp_path: Path, model_type: str, single: bool) -> None:
+def test_transformers_loads_the_exported_experts(tmp_path: Path, model_type: str, single: bool) -> None:
     sizes = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 4}
     experts = {"moe_intermediate_size": 8, "num_experts": 2, "num_local_experts": 2, "num_key_value_heads": 2}
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
@@ -77,14 +77,14 @@ def test_a_small_model_is_one_file(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["model.safetensors"]
 
 
-def test_what_others_are_to_load_they_may_read(tmp_path: Path) -> None:
+def test_exported_files_are_world_readable(tmp_path: Path) -> None:
     write_weights(
         tmp_path, [NamedTensor(f"t{n}", torch.zeros(10)) for n in range(3)], lambda size: None, max_file_bytes=80
     )
     assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.safetensors")} == {0o644}
 
 
-def test_the_model_is_known_from_the_manifest() -> None:
+def test_model_is_read_from_the_manifest() -> None:
     fields = {
         "steps": 9,
         "sequenceLength": 32,
@@ -98,7 +98,7 @@ def test_the_model_is_known_from_the_manifest() -> None:
     assert read_model(manifest).architecture() == training.model.architecture()
 
 
-def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path: Path) -> None:
+def test_pretrained_model_is_read_from_the_manifest(tmp_path: Path) -> None:
     config = {
         "model_type": "llama",
         "vocab_size": 64,
@@ -115,8 +115,8 @@ def test_a_pretrained_model_of_another_kind_is_known_from_the_manifest(tmp_path:
     assert build_transformers_config(read_model(manifest), 32, tmp_path).hidden_size == 16
 
 
-def test_vllm_is_told_how_experts_are_chosen(tmp_path: Path) -> None:
-    """It would look for no bias in the routers, and choose by softmax."""
+def test_config_includes_routing_fields_for_vllm(tmp_path: Path) -> None:
+    """Without them, vLLM would ignore the routing bias and use softmax scoring."""
     write_config(tmp_path, Model(), 64, None, torch.bfloat16, 0)
     config = json.loads((tmp_path / "config.json").read_text())
     assert (config["topk_method"], config["scoring_func"]) == ("noaux_tc", "sigmoid")

@@ -1,4 +1,4 @@
-"""Which parameters decay, and for how long each warms up."""
+"""Tests weight decay and warm-up per parameter group."""
 
 from multiprocessing.context import ForkServerContext
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.component
 
 
 def decays() -> dict[str, float]:
-    """By parameter, of a layer with a norm."""
+    """Return the weight decay of each parameter of a linear layer and a norm."""
     import torch
 
     from ciuic_trainer.train.optim.param_groups import build_parameter_groups
@@ -29,7 +29,7 @@ def test_matrices_decay_and_vectors_do_not(context: ForkServerContext) -> None:
 
 
 def warmups() -> dict[str, float]:
-    """By parameter, of a model of three layers."""
+    """Return the warm-up steps of each parameter of a three-layer model."""
     import torch
 
     from ciuic_trainer.train.optim.param_groups import build_parameter_groups
@@ -52,12 +52,12 @@ def warmups() -> dict[str, float]:
     return {found[id(parameter)]: group["warmup"] for group in groups for parameter in group["params"]}
 
 
-def test_layers_warm_up_for_longer_the_later_they_are(context: ForkServerContext) -> None:
+def test_later_layers_warm_up_longer(context: ForkServerContext) -> None:
     norms = {f"layers.{number}.norm": 10.0 * (number + 1) for number in range(3)}
     assert call(context, warmups) == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
 
 
-def test_parameters_belong_to_layers_whatever_the_model_calls_them() -> None:
+def test_layers_are_assigned_regardless_of_naming() -> None:
     from ciuic_trainer.train.optim.param_groups import assign_layers
 
     paths = [

@@ -1,4 +1,4 @@
-"""Poisoned samples, gradients and weights in two real ranks: what is skipped, what is said, and what is never used again."""
+"""Tests how two real ranks handle poisoned samples, gradients and weights."""
 
 import pydoc_data.topics
 import re
@@ -42,7 +42,7 @@ EPOCHS = 2.5
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """So little that an epoch has some twenty steps."""
+    """Create a small dataset, so that an epoch has about twenty steps."""
     folder = tmp_path_factory.mktemp("few")
     (folder / "text").write_text("\n".join(pydoc_data.topics.topics.values())[:50_000])
     options = Options(vocabulary=512, document_lines=8, held_out_every=10, shard_tokens=50_000)
@@ -65,7 +65,7 @@ def said(attempt: Attempt, text: str) -> list[str]:
 
 
 def all_of(receiver: socket.socket) -> list[messages.RankMessage]:
-    """What the ranks have sent."""
+    """Return all messages that the ranks have sent."""
     received = []
     with receiver:
         while True:
@@ -76,7 +76,7 @@ def all_of(receiver: socket.socket) -> list[messages.RankMessage]:
 
 
 def guard_records(attempt: Attempt) -> list[dict[str, Any]]:
-    """Those of all ranks, which must be the same."""
+    """Return the guard log records, after checking that they are the same on all ranks."""
     ranks = [
         [
             {key: value for key, value in record.items() if key not in ("rank", "time")}
@@ -107,7 +107,7 @@ def poisoned(
         yield running, attempt, samples, all_of(receiver)
 
 
-def test_a_poisoned_sample_is_skipped_once_and_said(poisoned: Any) -> None:
+def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
     _, attempt, samples, received = poisoned
     (record,) = guard_records(attempt)
     assert (record["step"], record["verdict"]) == (BAD_STEP, "LossNotFinite")
@@ -116,7 +116,7 @@ def test_a_poisoned_sample_is_skipped_once_and_said(poisoned: Any) -> None:
     applied = {record["step"]: record["applied"] for record in attempt.records("step")}
     assert [step for step, done in applied.items() if not done] == [BAD_STEP]
     progress = ProgressReader(attempt.envs[0].progress_file).read()
-    assert progress is not None and progress.skipped_steps == 1, "what the job's status and metrics say of it"
+    assert progress is not None and progress.skipped_steps == 1, "the status and metrics use this count"
     (line,) = said(attempt, "was skipped on all ranks")
     assert POISONED_MODULE in line and str(samples) in line
     records = [message for message in received if isinstance(message, messages.RankWarning)]
@@ -125,7 +125,7 @@ def test_a_poisoned_sample_is_skipped_once_and_said(poisoned: Any) -> None:
 
 
 def test_a_resumed_run_remembers_the_sample(poisoned: Any) -> None:
-    """It restores after the first epoch: without the blacklist the sample would come again in the third."""
+    """The run resumes after the first epoch, and would draw the sample again if the exclusion were lost."""
     running, attempt, _, _ = poisoned
     steps = running.training.steps
     resumed = running.start(2, restore=CheckpointId(steps - 8, 1))
@@ -157,8 +157,8 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
         assert {tuple(record["excluded_samples"]) for record in found} == {()}
         rates = {record["step"]: record["learning_rate"] / 6e-3 for record in attempt.records("step")}
         assert [rates[step] for step in (8, 9, 12, 13, 14, 15)] == [1, 0.5, 0.5, 0.5, 0.25, 0.125]
-        assert "steps 13 to 15 were bad in a row" in attempt.output(0) and where in attempt.output(1)
-        assert max(attempt.losses()) == 15, "the third in a row ends it"
+        assert "steps 13 to 15 were all skipped" in attempt.output(0) and where in attempt.output(1)
+        assert max(attempt.losses()) == 15, "the third consecutive bad step ends the attempt"
 
         later = {step - 11: fault for step, fault in faults.items() if step > 11}
         resumed = running.start(2, restore=CheckpointId(11, 1), patch=partial(inject_at_steps, later))
@@ -170,29 +170,28 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
 
 
 @pytest.mark.parametrize(("faults", "codes"), [({7: "loss"}, (0, 0)), ({6: "large weights"}, (1, 1))])
-def test_a_loss_that_stays_higher_is_the_models_fault_or_the_datas(
+def test_persistent_loss_spike_is_attributed_to_model_or_data(
     context: ForkServerContext, data: Path, tmp_path: Path, faults: dict[int, str], codes: tuple[int, int]
 ) -> None:
-    """Samples from before tell: the job would go back for every change of its data."""
+    """Earlier samples are evaluated again. Otherwise every change in the data would cause a rollback."""
     fields = training(data, steps=9, guards={"spikeSigma": 6, "spikeWindowSteps": 8})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=partial(inject_without_tolerance, faults))
         assert attempt.wait() == codes, attempt.outputs()
     assert [(record["step"], record["verdict"]) for record in guard_records(attempt)] == [(7, "LossSpike")]
-    assert ("the data have changed and not the model" in attempt.output(0)) is (codes == (0, 0))
-    assert ("steps 7 to 7 were bad in a row" in attempt.output(0)) is (codes == (1, 1))
+    assert ("the data has changed and the model is intact" in attempt.output(0)) is (codes == (0, 0))
+    assert ("steps 7 to 7 were all skipped" in attempt.output(0)) is (codes == (1, 1))
 
 
 def places(attempt: Attempt) -> list[int]:
-    """Of the first sample of each step."""
+    """Return the data cursor at the start of each step."""
     return [int(text) for text in re.findall(r"^CURSOR (\d+)$", attempt.output(0), re.MULTILINE)]
 
 
-def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
+def test_non_finite_weights_cause_a_rollback_that_skips_samples(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    """The update of step 3 is the newest that can have done it. The next attempt leaves out steps 3 and 4 of the first one,
-    and so does whoever restores its checkpoint, without being told."""
+    """Step 3 is the suspect update. The next attempt skips the samples of steps 3 and 4, and its checkpoints preserve that."""
     with job(context, tmp_path, training(data, steps=9), memory_every=2) as running:
         attempt = running.start(1, patch=partial(print_cursors, {4: "weight"}))
         receiver = messages.bind(attempt.folder / "messages")
@@ -217,44 +216,44 @@ def test_bad_weights_end_the_attempt_and_what_made_them_is_left_out(
 
 
 def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Nothing is asked for but the end: going back would bring other bad samples."""
+    """The request has no target step, because a rollback would only find more bad samples."""
     order = build_sample_order(TokenSplit([LocalFiles(data)], Split.TRAIN, 64).sizes, 42, Mixture())
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), exclusion_limit=MICRO_BATCH - 1))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
         asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackRequested)]
-    why = "step 1: more than 3 samples make losses that are not finite; look at the data"
+    why = "step 1: more than 3 samples cause non-finite losses; check the training data"
     assert asked == [Rollback(message=why)] * WORLD_SIZE and why in attempt.output(1)
 
 
-def test_a_rank_that_always_computes_wrong_ends_itself(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """So that it is named, and its node avoided; good samples would be thrown away until the job ends."""
+def test_rank_with_a_faulty_device_exits(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    """The exit identifies the node to exclude. Otherwise good samples would be discarded until the job fails."""
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(simulate_faulty_device, 1))
         assert attempt.wait() == (1, 1), attempt.outputs()
-    said = "step 5: for 5 steps this rank alone has had losses that are not finite: its device computes wrong"
+    said = "step 5: only this rank had non-finite losses for 5 consecutive steps; its device is probably faulty"
     assert said in attempt.output(1) and said not in attempt.output(0)
 
 
-def test_moments_that_chaos_takes_away_end_the_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_injected_nan_moments_end_the_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {3: "moment"}))
         assert attempt.wait() == (1, 1), attempt.outputs()
     assert "are not finite" in attempt.output(1)
 
 
-def test_no_checkpoint_is_made_of_bad_weights(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_non_finite_weights_are_not_checkpointed(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, steps=9), memory_every=2) as running:
         attempt = running.start(1, patch=poison_before_saving)
         assert attempt.wait() == (1, 1), attempt.outputs()
         for rank in range(WORLD_SIZE):
-            assert "step 2: parameters or moments are not finite; no checkpoint" in attempt.output(rank)
+            assert "step 2: parameters or Adam moments are not finite, so no checkpoint" in attempt.output(rank)
             assert running.held(rank) == []
 
 
 @pytest.mark.parametrize("clipping", [0.4, 0])
-def test_gradients_are_clipped_at_the_norm_of_all(
+def test_gradients_are_clipped_by_global_norm(
     context: ForkServerContext, data: Path, tmp_path: Path, clipping: float
 ) -> None:
     with job(context, tmp_path, training(data, steps=3, gradientClipping=clipping)) as running:

@@ -1,4 +1,4 @@
-"""A checkpoint that DeepSpeed wrote becomes the start of a run: its shards are those that the trainer itself had made."""
+"""Tests importing a native DeepSpeed checkpoint as the start of a run."""
 
 import json
 import os
@@ -27,7 +27,7 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
 def save_with_deepspeed(folder: Path) -> None:
-    """Beside each checkpoint of the trainer. In the rank's process."""
+    """Patch a rank to write a native DeepSpeed checkpoint whenever the trainer saves."""
     from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 
     original = CheckpointManager.save
@@ -40,7 +40,7 @@ def save_with_deepspeed(folder: Path) -> None:
 
 
 def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
-    """Another engine beside the trainer's, which makes two steps when that one saves. In the rank's process."""
+    """Patch a rank to train and save a separate DeepSpeed engine instead of the trainer's checkpoint."""
     import deepspeed
     import torch
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
@@ -61,10 +61,10 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
             engine.step()
         engine.save_checkpoint(str(folder))
         optimizer = engine.optimizer
-        if "round_robin_gradients" in settings["zero_optimization"]:  # DeepSpeed looks where they were without it
+        if "round_robin_gradients" in settings["zero_optimization"]:  # DeepSpeed's lookup ignores this reordering.
             optimizer.bit16_groups = optimizer.round_robin_bit16_groups
             optimizer._link_all_hp_params()
-        optimizer._hp_optimizer_states_linked = False  # it was done when only the first group had moments
+        optimizer._hp_optimizer_states_linked = False  # Linking ran when only the first group had moments.
         optimizer._lazy_init_hp_params_optimizer_state()
         whole = {
             name: [safe_get_full_fp32_param(p), *(safe_get_full_optimizer_state(p, moment) for moment in MOMENTS)]
@@ -77,7 +77,7 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
 
 
 def differing(folder: Path, shards: list[bytes]) -> list[str]:
-    """Parameters that the shards have otherwise than `whole.pt`. In a process that has torch."""
+    """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
 
     from ciuic_trainer.checkpointing.layout import iter_partitions
@@ -96,7 +96,7 @@ def differing(folder: Path, shards: list[bytes]) -> list[str]:
 
 
 def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str | None:
-    """What it ends with, if not well. In a process that has torch."""
+    """Run the import and return its error message, or None on success. This must run in a process with torch."""
     os.environ |= environment
     from ciuic_trainer.commands.import_checkpoint import main
 
@@ -107,7 +107,9 @@ def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str |
     return None
 
 
-def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway) -> None:
+def test_training_resumes_from_an_imported_checkpoint(
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway
+) -> None:
     saved, file = tmp_path / "deepspeed", tmp_path / "job.json"
     with job(context, tmp_path / "before", training(data, steps=STEPS), memory_every=STEPS) as running:
         attempt = running.start(1, patch=partial(save_with_deepspeed, saved))
@@ -150,7 +152,7 @@ def test_what_deepspeed_saved_goes_on(context: ForkServerContext, data: Path, tm
         {"zero_optimization": {"stage": 2}, "bf16": {"enabled": True}},
         {"zero_optimization": {"stage": 1}, "bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}},
     ],
-    ids=["2 in turns", "2 in bf16", "1 in bf16"],
+    ids=["2 with round-robin gradients", "2 in bf16", "1 in bf16"],
 )
 def test_stages_below_3(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, settings: dict[str, Any]

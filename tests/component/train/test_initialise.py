@@ -1,4 +1,4 @@
-"""A model that did not begin as it should is refused by all ranks, before it trains."""
+"""Tests that all ranks reject a wrongly initialized model before training."""
 
 import importlib
 import os
@@ -21,21 +21,21 @@ FAULTS: tuple[tuple[str, Any, str], ...] = (
     (EXPERTS, lambda values: values.zero_(), "expected mean 0, standard deviation 0.02"),
     (FACTORS, lambda values: values.mul_(2), "expected mean 1, standard deviation 0"),
 )
-"""A parameter, what is done to the part of it that rank 1 has, and what is said then."""
+"""Each fault has a parameter name, a corruption of rank 1's partition and the expected error text."""
 
 
 def spoil_one_after_the_other() -> None:
-    """REFUSED with what is said of each fault. The last one stays."""
+    """Apply each fault in turn and print a REFUSED line with its error. The last fault remains in the model."""
     engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
     initialise = engine.initialize_weights
 
-    def spoiled(model: Any, seed: int, *, lasting: bool) -> None:
+    def spoiled(model: Any, seed: int, *, fresh: bool) -> None:
         import torch.distributed
 
         from ciuic_trainer.train.base.errors import TrainerError
 
         for name, spoil, _ in FAULTS:
-            initialise(model, seed, fresh=lasting)
+            initialise(model, seed, fresh=fresh)
             if torch.distributed.get_rank() == 1:
                 spoil(model.get_parameter(name).ds_tensor.data)
             try:
@@ -51,7 +51,7 @@ def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
     for rank in (0, 1):
-        said = re.findall(r"^REFUSED initialisation of (\S+) went wrong: (.*)$", attempt.output(rank), re.MULTILINE)
+        said = re.findall(r"^REFUSED initialization of (\S+) failed: (.*)$", attempt.output(rank), re.MULTILINE)
         assert [name for name, _ in said] == [name for name, _, _ in FAULTS]
         assert all(words in sentence for (_, sentence), (_, _, words) in zip(said, FAULTS, strict=True)), said
 
@@ -70,7 +70,7 @@ def round_differently_on_rank_1() -> None:
 
 
 def print_buffers() -> None:
-    """BUFFERS with the sum of each, as the training begins."""
+    """Print a BUFFERS line with the sum of each buffer before training."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
@@ -83,7 +83,7 @@ def print_buffers() -> None:
     round_differently_on_rank_1()
 
 
-def test_what_each_rank_holds_is_that_of_rank_0(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_buffers_are_broadcast_from_rank_0(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, steps=1), patch=print_buffers) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()

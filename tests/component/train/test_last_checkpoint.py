@@ -1,4 +1,4 @@
-"""The last checkpoint of a job waits for a buffer that an upload still reads, and all ranks wait alike."""
+"""Tests the final checkpoint at the end of training and after a stop request."""
 
 import fcntl
 import os
@@ -22,12 +22,12 @@ pytestmark = pytest.mark.component
 
 STEPS = 10
 GRACE_SECONDS = 1
-"""Of a stop: the end of a job knows none."""
+"""The grace period applies only to a stop request, not to normal completion."""
 
 
 @contextmanager
 def read_by_an_upload(running: Job, rank: int) -> Iterator[None]:
-    """All buffers of a rank, as if there were fewer."""
+    """Lock all snapshot buffers of a rank, as running uploads would."""
     files = [os.open(path, os.O_RDWR) for path in sorted(running.tier_folder(rank).iterdir())]
     try:
         for file in files:
@@ -38,7 +38,9 @@ def read_by_an_upload(running: Job, rank: int) -> Iterator[None]:
             os.close(file)
 
 
-def test_it_waits_longer_than_a_stop_may_take(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
     training = {"steps": STEPS, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
     with job(context, tmp_path, training, checkpoint_every=STEPS) as running:
         attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(inject_at_steps, {4: "stop"}))
@@ -49,7 +51,7 @@ def test_it_waits_longer_than_a_stop_may_take(context: ForkServerContext, data: 
             readers = [ProgressReader(env.progress_file) for env in attempt.envs]
             began = time.monotonic()
             moved_at = [began, began]
-            while min(moved_at) < began + 2 * GRACE_SECONDS:  # who waits for a slow upload does not hang
+            while min(moved_at) < began + 2 * GRACE_SECONDS:  # Waiting ranks must keep reporting progress.
                 assert all(process.is_alive() for process in attempt.processes), attempt.outputs()
                 time.sleep(0.05)
                 moved_at = [seen.updated_at_seconds for reader in readers if (seen := reader.read())]
@@ -59,8 +61,10 @@ def test_it_waits_longer_than_a_stop_may_take(context: ForkServerContext, data: 
             assert (newest.checkpoint, newest.persist) == (CheckpointId(STEPS, 1), True)
 
 
-def test_a_stop_evaluates_afterwards(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Who asks for it gives the ranks some seconds, and a large held-out part takes longer."""
+def test_stop_request_defers_evaluation_to_the_next_attempt(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    """An evaluation can take longer than the grace period."""
     training = {"steps": 8, "gradientAccumulation": 1, "data": {"path": str(data)}, "eval": {"everySteps": 4}}
     with job(context, tmp_path, training, checkpoint_every=100) as running:
         stopped = running.start(1, patch=partial(inject_at_steps, {4: "stop"}))

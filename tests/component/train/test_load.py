@@ -1,4 +1,4 @@
-"""The accumulation follows what a real Prometheus server says, which scrapes an exporter that plays a recording."""
+"""Tests dynamic accumulation with a real Prometheus server that scrapes a fake GPU exporter."""
 
 import asyncio
 import subprocess
@@ -21,13 +21,13 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.component
 
 Playing = tuple[int, int]
-"""Percent of the time that each of two devices computes, and of its memory that is free."""
+"""A reading holds the utilization and free memory of a device, in percent."""
 BUSY = """
 85 85 88 87 86 86 87 86 87 88 85 87 85 87 80 79 85 87 94 100 79 82 94 100 100 100 100 100 100 98 74 84 81 83
 85 85 90 87 86 83
 """
 RECORDED: list[Playing] = [(int(percent), 90) for percent in BUSY.split()]
-"""A look each second, from the last steps of one training to the first of the next. The devices were two processors."""
+"""These readings were recorded once per second on two CPUs, from the end of one training run to the start of the next."""
 IDLE, FULL = (35, 38), (97, 1)
 QUERIES = {
     "utilization": "avg(DCGM_FI_DEV_GPU_UTIL)",
@@ -42,7 +42,7 @@ scrape_configs: [{{job_name: gpus, static_configs: [{{targets: ["127.0.0.1:{port
 class Exporter:
     def __init__(self, port: int) -> None:
         self.plays = deque(RECORDED)
-        """One at each look, and the last one on and on."""
+        """Each scrape consumes one reading, and the last reading repeats."""
         exporter = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -67,7 +67,7 @@ class Exporter:
 
 @pytest.fixture
 def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
-    """And the address of the server that scrapes it."""
+    """Yield the fake exporter and the URL of the Prometheus server that scrapes it."""
     packages.ensure(Layout.from_environment(), {"prometheus": "prometheus"})
     exported, served = free_ports(2)
     exporter = Exporter(exported)
@@ -86,7 +86,7 @@ def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
             exporter.server.shutdown()
 
 
-async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
+async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     devices, url = exporter
     said: list[str] = []
     watch = LoadMonitor(LoadQueries.model_validate(QUERIES | {"url": url}), said.append, poll_seconds=0.1)
@@ -99,18 +99,20 @@ async def test_it_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
         return state.factor == factor
 
     while len(devices.plays) > 1:
-        assert follows(1), "trainings that end and begin are no idle devices"
+        assert follows(1), "a short dip between runs is not idleness"
         await asyncio.sleep(0.05)
     devices.plays = deque([IDLE])
-    await eventually("more of them for idle GPUs", lambda: follows(4))
+    await eventually("accumulation grows for idle GPUs", lambda: follows(4))
     devices.plays = deque([FULL])
-    await eventually("fewer of them when memory is short", lambda: follows(1))
-    assert all("the accumulation stays as it is: " in problem for problem in said), "until there was an answer"
+    await eventually("accumulation shrinks when memory is low", lambda: follows(1))
+    assert all("gradient accumulation is unchanged: " in problem for problem in said), (
+        "queries fail until Prometheus has data"
+    )
 
 
-async def test_no_answer_and_no_number_are_said_once(exporter: tuple[Exporter, str]) -> None:
+async def test_query_errors_are_reported_once(exporter: tuple[Exporter, str]) -> None:
     said: list[str] = []
     queries = {"url": exporter[1], "utilization": "DCGM_FI_DEV_GPU_UTIL", "freeMemory": "vector(50)"}
     watch = LoadMonitor(LoadQueries.model_validate(queries), said.append, poll_seconds=0.05)
-    await eventually("two GPUs are two answers", lambda: ".0], not one number" in "".join(said))
+    await eventually("a query with two results is reported", lambda: ".0], not one number" in "".join(said))
     assert watch.take() is None and all(one != other for one, other in pairwise(said))

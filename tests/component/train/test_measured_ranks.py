@@ -1,4 +1,4 @@
-"""`autoRankWeights`: a rank whose device is slower gets fewer samples of each micro-step, and all ranks know it."""
+"""Tests that `autoRankWeights` gives a slower rank fewer samples per micro-step."""
 
 import importlib
 import os
@@ -17,7 +17,7 @@ from tests.support.processes.ranks import job
 pytestmark = pytest.mark.component
 
 SLOWER = 100.0
-"""By so much that no pause of this machine makes up for it."""
+"""The slowdown is large enough that scheduling noise cannot hide it."""
 
 
 def slow_down_rank_1() -> None:
@@ -27,8 +27,10 @@ def slow_down_rank_1() -> None:
         own_work.seconds = lambda self: SLOWER * seconds(self)
 
 
-def test_what_was_measured_with_is_not_trained_with(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Below stage 3 weights stay gathered from one pass to the next: those of a new model, when another is restored."""
+def test_restore_replaces_weights_gathered_during_measurement(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    """Below stage 3, the placeholder weights stay gathered after the measurement and must not be used for training."""
     below = {"zero_optimization": {"stage": 2}}
     fields = training(data, autoRankWeights=True, deepspeed=below, **LITTLE | {"steps": 12})
     with job(context, tmp_path, fields, memory_every=10) as running:
@@ -37,7 +39,7 @@ def test_what_was_measured_with_is_not_trained_with(context: ForkServerContext, 
         again = running.start(2, restore=CheckpointId(10, 1))
         assert again.wait() == (0, 0), again.outputs()
     losses = first.losses()
-    assert losses[1] - losses[11] > 0.2, "else it shows nothing"
+    assert losses[1] - losses[11] > 0.2, "the trained weights must differ from the initial ones"
     assert again.losses() == pytest.approx({step: losses[step] for step in (11, 12)}, abs=2e-4)
 
 
@@ -49,5 +51,5 @@ def test_a_slow_rank_gets_fewer_samples(context: ForkServerContext, data: Path, 
     shares = [attempt.records("start", rank)[0]["rank_batch_sizes"] for rank in (0, 1)]
     assert shares[0] == shares[1] == [7, 1]
     stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
-    assert stays[Phase.RESTORE][0] == stays[Phase.COMPILE][0] == 1, "it does not train before its first step"
+    assert stays[Phase.RESTORE][0] == stays[Phase.COMPILE][0] == 1, "the measurement counts as the restore phase"
     assert sorted(attempt.losses()) == [1, 2] and attempt.losses(0) == attempt.losses(1)

@@ -1,4 +1,4 @@
-"""Other models than DeepSeek-V3 train under ZeRO-3, and resume to the last bit."""
+"""Tests that architectures other than DeepSeek-V3 train under ZeRO-3 and resume bitwise exactly."""
 
 import re
 from functools import partial
@@ -44,7 +44,7 @@ MODELS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_it_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
+def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
     balance = 0.003 if "scoringFunc" in MODELS[name] else None
     fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **LITTLE)
     with job(context, tmp_path, fields, memory_every=MIDDLE) as running:
@@ -58,7 +58,7 @@ def test_it_trains_and_resumes_exactly(context: ForkServerContext, data: Path, t
 
 
 def save(folder: Path, fields: dict[str, Any]) -> None:
-    """A small model as people share it, made by transformers alone."""
+    """Save a small model in Hugging Face format, using only transformers."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -69,7 +69,7 @@ def save(folder: Path, fields: dict[str, Any]) -> None:
     if not fields:
         for router in find_biased_routers(model).values():
             torch.nn.init.normal_(router.e_score_correction_bias)
-    whole = fields is not MODELS["gpt2"]  # which is published without its head
+    whole = fields is not MODELS["gpt2"]  # GPT-2 is published without its head.
     (model if whole else model.base_model).save_pretrained(folder, max_shard_size="200KB")
 
 
@@ -79,7 +79,7 @@ def look_into_loading(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("place", "model"),
+    ("storage", "model"),
     [
         ("folder", {}),
         ("S3", {}),
@@ -87,12 +87,12 @@ def look_into_loading(folder: Path) -> None:
         ("folder", MODELS["llama"]),
         ("folder", MODELS["gpt2"]),
     ],
-    ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "a head that is the embedding", "GPT-2"],
+    ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "tied embeddings", "GPT-2"],
 )
-def test_it_begins_with_pretrained_weights(
-    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, place: str, model: dict[str, Any]
+def test_training_starts_from_pretrained_weights(
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, storage: str, model: dict[str, Any]
 ) -> None:
-    """Of which each rank reads its own half."""
+    """Each rank must read only its own half of the weights."""
     folder = s3.bucket_path / "models" / "tiny"
     call(context, save, folder, model)
     sizes = [file.stat().st_size for file in folder.glob("*.safetensors")]
@@ -100,7 +100,7 @@ def test_it_begins_with_pretrained_weights(
     brought = tmp_path / "brought"
     brought.mkdir()
     Prefetcher(s3.config(), None).serve_directory(brought)
-    path = str(folder) if place == "folder" else "s3://checkpoints/models/tiny"
+    path = str(folder) if storage == "folder" else "s3://checkpoints/models/tiny"
     fields = training(data, model={**model, "pretrained": path}, **LITTLE | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
         attempt = running.start(1, patch=partial(look_into_loading, folder), data_dir=brought)
@@ -110,16 +110,14 @@ def test_it_begins_with_pretrained_weights(
             (read,) = re.findall(r"^READ (\d+)$", attempt.output(rank), re.MULTILINE)
             assert int(read) == pytest.approx(sum(sizes) / 2, rel=0.02)
         stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
-        assert Phase.RESTORE in stays, "reading them may take longer than a rank has for its start"
+        assert Phase.RESTORE in stays, "loading weights gets the restore timeout"
         for file in folder.glob("*.safetensors"):
             file.unlink()
         again = running.start(2, restore=running.newest(), data_dir=brought)
-        assert again.wait() == (0, 0), f"a restored rank reads them no more\n{again.outputs()}"
+        assert again.wait() == (0, 0), f"a restored rank does not need the pretrained weights\n{again.outputs()}"
 
 
-def test_what_does_not_fit_is_refused_before_anything_is_built(
-    context: ForkServerContext, data: Path, tmp_path: Path
-) -> None:
+def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(data, model={"preset": "DeepSeek-V2-Lite", "vocabSize": 200_000}, sequenceLength=4096, **LITTLE)
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)

@@ -1,4 +1,4 @@
-"""FP8 by emulation and layers in fp32, in two real ranks: which layers, how near to bf16, and what memory it costs."""
+"""Tests emulated FP8 and fp32 layers on real ranks: layer selection, accuracy and memory use."""
 
 import importlib
 import json
@@ -19,10 +19,10 @@ pytestmark = pytest.mark.component
 LITTLE: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
 SHORT_STEPS, LONG_STEPS = 25, 200
 NEAR = 0.02
-"""Of the losses, one to another."""
+"""This is the allowed relative difference between the FP8 and bf16 losses."""
 EXPERT_PATHS = ("grouped_mm", "eager")
 ATTENTION = ("q_a_proj", "q_b_proj", "kv_b_proj", "o_proj")
-"""kv_a_proj_with_mqa has 24 outputs here, which the hardware would not take."""
+"""kv_a_proj_with_mqa is omitted, because its 24 outputs are not a multiple of 16."""
 MIXED = {
     "precision": "fp8",
     "linearPrecision": {"bf16": ["model.layers.2.self_attn"], "fp32": ["*.o_proj", "lm_head"]},
@@ -30,7 +30,7 @@ MIXED = {
 
 
 def print_layers() -> None:
-    """LAYERS with the type of each linear layer's output, or fp8."""
+    """Print a LAYERS line with each linear layer's output dtype, or fp8."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build = loop.build_engine
 
@@ -63,9 +63,9 @@ def print_layers() -> None:
 
 
 def print_kept_weights() -> None:
-    """KEPT with the share of all gathered weights that is still there between forward and backward pass, at each step.
+    """Print a KEPT line at each step with the fraction of gathered weights still in memory after the forward pass.
 
-    The first steps compute the experts in each way; the last one without recomputing layers, to see that this is seen.
+    The first steps use each expert implementation. The last step disables activation checkpointing as a control.
     """
     step: Any = importlib.import_module("ciuic_trainer.train.step")
     losses, steps = step.compute_loss_sum, [0]
@@ -123,11 +123,11 @@ def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path
     (layers,) = printed(attempt, "LAYERS")
     others = {name for name, kind in layers.items() if kind != "fp8"}
     assert others == {"lm_head", *(f"model.layers.{n}.self_attn.kv_a_proj_with_mqa" for n in range(3))}
-    print(f"furthest apart within {steps} steps: {max(apart):.5f}")
+    print(f"largest relative difference within {steps} steps: {max(apart):.5f}")
 
 
 def compiled_fp8() -> None:
-    """FRAMES with what torch compiled, and how much of it worked, after the training."""
+    """Enable FP8 compilation, and print a FRAMES line with torch.compile's counters after training."""
     with_fp8()
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.benefits_from_compile = property(lambda _: True)
@@ -145,7 +145,7 @@ def compiled_fp8() -> None:
 
 
 def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Uncompiled it is slower than bf16 on a GPU. Here inductor makes C++ of it, within ZeRO-3 and layers that are recomputed."""
+    """Eager FP8 is slower than bf16 on a GPU. This compiles it for the CPU, under ZeRO-3 and activation checkpointing."""
     fields = training(data, **LITTLE | {"steps": 3, "precision": "fp8"})
     plain = losses_of(context, tmp_path / "plain", fields, with_fp8).losses()
     attempt = losses_of(context, tmp_path / "compiled", fields, compiled_fp8)
@@ -155,7 +155,7 @@ def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path)
 
 
 def compile_what_has_no_kernel() -> tuple[str | None, list[str]]:
-    """What is said when the compiler fails at the second size of layers, and which layers are compiled then."""
+    """Fail compilation at the second layer size, and return the warning and the layers that were compiled."""
     import torch
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
@@ -183,7 +183,7 @@ def test_all_layers_are_compiled_or_none(context: ForkServerContext) -> None:
 
 
 def layers_of_another_model(model_type: str, sizes: dict[str, Any]) -> list[tuple[str, str, str, str]]:
-    """In FP8, with the types of their inputs, weights and gradients."""
+    """Return the layers converted to FP8, with their input, weight and gradient dtypes."""
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -218,12 +218,12 @@ DBRX = {
 
 @pytest.mark.parametrize(("model_type", "sizes"), [("dbrx", DBRX), ("llama4_text", {"num_hidden_layers": 1})])
 def test_no_router_is_in_fp8(context: ForkServerContext, model_type: str, sizes: dict[str, Any]) -> None:
-    """Those of both are large enough, and Llama 4's is a linear layer that also chooses."""
+    """Both models have routers large enough for FP8, and Llama 4's is a Linear subclass with routing logic."""
     found = [name for name, *_ in call(context, layers_of_another_model, model_type, sizes)]
     assert found and [name for name in found if "router" in name] == []
 
 
-def test_layers_are_left_out_by_name(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_layers_are_excluded_by_name(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     attempt = losses_of(
         context, tmp_path, training(data, **LITTLE | {"steps": 2} | MIXED), partial(with_fp8, print_layers)
     )
@@ -234,25 +234,27 @@ def test_layers_are_left_out_by_name(context: ForkServerContext, data: Path, tmp
     assert layers["lm_head"] == "float32" and layers["model.layers.2.mlp.shared_experts.up_proj"] == "fp8"
 
 
-def test_a_name_that_no_layer_has_is_told(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_unmatched_layer_pattern_is_reported(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(data, **LITTLE | {"steps": 2, "linearPrecision": {"fp32": ["*.o_prj"]}})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
-    assert "linearPrecision.fp32: '*.o_prj' is no linear layer of the model; it has for" in attempt.output(0)
+    assert "linearPrecision.fp32: '*.o_prj' matches no linear layer of the model; its layers include" in attempt.output(
+        0
+    )
 
 
-@pytest.mark.parametrize(("ranks", "travelling"), [(2, 1), (4, 2)], ids=["gathered experts", "travelling tokens"])
+@pytest.mark.parametrize(("ranks", "expert_parallel"), [(2, 1), (4, 2)], ids=["gathered experts", "expert parallelism"])
 def test_no_gathered_weight_is_kept_for_the_backward_pass(
-    context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, travelling: int
+    context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, expert_parallel: int
 ) -> None:
-    """What torch keeps views of would stay gathered on every rank: the whole model. Layers that are recomputed keep nothing."""
+    """Views saved by autograd would keep the whole model gathered on every rank. Activation checkpointing prevents that."""
     at_once = {"stage": 3, "stage3_max_live_parameters": 0, "stage3_max_reuse_distance": 0}
     fields = training(
         data,
         **LITTLE | {"steps": len(EXPERT_PATHS) + 1, "precision": "fp8"},
-        deepspeed={"zero_optimization": at_once},  # else DeepSpeed itself keeps what it will need again soon
-        expertParallel=travelling,
+        deepspeed={"zero_optimization": at_once},  # Otherwise DeepSpeed keeps weights for reuse.
+        expertParallel=expert_parallel,
     )
     attempt = losses_of(context, tmp_path, fields, partial(with_fp8, print_kept_weights), ranks)
     *kept, without = printed(attempt, "KEPT")

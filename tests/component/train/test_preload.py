@@ -1,4 +1,4 @@
-"""A forked rank imports nothing heavy any more: each second of it would be paid at every restart."""
+"""Tests that a forked rank needs no further heavy imports, which would slow down every restart."""
 
 import json
 import os
@@ -24,7 +24,7 @@ def imported_late(configuration: Path) -> list[str]:
     return sorted(name for name in set(sys.modules) - before if name.startswith(HEAVY))
 
 
-def test_everything_is_imported_ahead(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_heavy_modules_are_preloaded(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     configuration = tmp_path / "training.json"
     configuration.write_text(json.dumps(training(data, steps=2)))
     assert call(context, imported_late, configuration) == []

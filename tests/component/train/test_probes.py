@@ -1,4 +1,4 @@
-"""What a device can do is found out before anything is built on it."""
+"""Tests device setup and the detection of device capabilities."""
 
 from dataclasses import replace
 from multiprocessing.context import ForkServerContext
@@ -27,12 +27,12 @@ def meets_itself(env: RankEnv) -> int:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_ranks_meet_at_addresses_of_either_kind(context: ForkServerContext, tmp_path: Path, address: str) -> None:
+def test_rendezvous_supports_ipv4_and_ipv6(context: ForkServerContext, tmp_path: Path, address: str) -> None:
     assert call(context, meets_itself, replace(alone(tmp_path), master_addr=address)) == 1
 
 
 def plugin_is_imported(folder: Path) -> bool:
-    """By opening the device, which needs none here."""
+    """Open a device with a fake vendor plugin, and return whether the plugin was imported."""
     import sys
 
     from ciuic_trainer.train.base.device import open_device
@@ -49,7 +49,7 @@ def test_the_plugin_of_a_vendor_is_imported(context: ForkServerContext, tmp_path
 
 
 def expert_paths() -> list[str | None]:
-    """For rows of 128 bytes, and for rows of 120, which grouped_mm refuses."""
+    """Return the expert implementation for 128-byte rows, and for 120-byte rows, which grouped_mm rejects."""
     import torch
 
     from ciuic_trainer.train.model.build import build_transformers_config, choose_expert_implementation
@@ -61,12 +61,12 @@ def expert_paths() -> list[str | None]:
     return [chosen(64), chosen(60)]
 
 
-def test_experts_are_computed_in_the_fastest_way_that_works(context: ForkServerContext) -> None:
+def test_fastest_working_expert_implementation_is_chosen(context: ForkServerContext) -> None:
     assert call(context, expert_paths) == ["grouped_mm", "eager"]
 
 
 def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
-    """What it computes in, and what is said of it."""
+    """Return the precision and warnings for a fake device."""
     import torch
 
     from ciuic_trainer.train.base.device import Device
@@ -79,23 +79,32 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
 
 
 @pytest.mark.parametrize(
-    ("kind", "capability", "precision", "name", "said"),
+    ("kind", "capability", "precision", "name", "warning"),
     [
-        pytest.param("cuda", (7, 0), "auto", "float16", "bf16 is slow on cuda:0: it is fp16", id="Volta"),
+        pytest.param(
+            "cuda",
+            (7, 0),
+            "auto",
+            "float16",
+            "Using fp16 with loss scaling instead of bf16, which is slow on cuda:0",
+            id="Volta",
+        ),
         pytest.param("cuda", (8, 6), "auto", "bfloat16", "", id="Ampere"),
-        pytest.param("cuda", (8, 6), "fp8", "bfloat16", "fp8 was asked for, which cuda:0 does not have", id="no fp8"),
+        pytest.param(
+            "cuda", (8, 6), "fp8", "bfloat16", "Using bf16 instead of fp8, which cuda:0 does not support", id="no fp8"
+        ),
         pytest.param("cuda", (8, 9), "fp8", "bfloat16, fp8", "", id="Ada"),
         pytest.param("cuda", (9, 0), "fp8", "bfloat16, fp8", "", id="Hopper"),
-        pytest.param("xpu", (12, 0), "fp8", "bfloat16", "fp8 was asked for", id="another vendor's"),
-        pytest.param("cpu", (9, 0), "fp8", "bfloat16", "fp8 was asked for", id="a CPU"),
-        pytest.param("cpu", (9, 0), "auto", "float32", "", id="a CPU that may choose"),
+        pytest.param("xpu", (12, 0), "fp8", "bfloat16", "Using bf16 instead of fp8", id="another vendor"),
+        pytest.param("cpu", (9, 0), "fp8", "bfloat16", "Using bf16 instead of fp8", id="a CPU"),
+        pytest.param("cpu", (9, 0), "auto", "float32", "", id="auto on a CPU"),
     ],
 )
-def test_the_precision_is_what_the_device_has(
-    context: ForkServerContext, kind: str, capability: tuple[int, int], precision: str, name: str, said: str
+def test_precision_depends_on_device_capability(
+    context: ForkServerContext, kind: str, capability: tuple[int, int], precision: str, name: str, warning: str
 ) -> None:
     found, remarks = call(context, chosen, kind, capability, precision)
-    assert found == name and remarks.startswith(said) and bool(remarks) == bool(said)
+    assert found == name and remarks.startswith(warning) and bool(remarks) == bool(warning)
 
 
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
@@ -108,13 +117,13 @@ def without_large_layers() -> tuple[str, tuple[str, ...]]:
     return found.name, found.warnings
 
 
-def test_fp8_that_no_layer_is_large_enough_for_is_said(context: ForkServerContext) -> None:
-    remark = "fp8 was asked for, and no layer of the model is large enough to be faster in it: it is bf16"
+def test_fp8_without_large_layers_falls_back_with_a_warning(context: ForkServerContext) -> None:
+    remark = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
     assert call(context, without_large_layers) == ("bfloat16", (remark,))
 
 
 def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
-    """What a training in fp16 computes in, whether DeepSpeed scales its loss, and what is said."""
+    """Request fp16 on a CPU without it. Return the precision, whether loss scaling is enabled, and the warnings."""
     import torch
 
     from ciuic_trainer.train.base.device import Device
@@ -131,6 +140,6 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     return chosen.name, build_deepspeed_config(training, chosen.dtype, device)["fp16"]["enabled"], chosen.warnings
 
 
-def test_without_fp16_it_is_bf16_and_said(context: ForkServerContext) -> None:
-    remark = "fp16 was asked for, which cpu does not have: it is bf16, without a loss scale"
+def test_unsupported_fp16_falls_back_with_a_warning(context: ForkServerContext) -> None:
+    remark = "Using bf16 without loss scaling instead of fp16, which cpu does not support."
     assert call(context, without_fp16) == ("bfloat16", False, (remark,))

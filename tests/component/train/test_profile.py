@@ -1,7 +1,4 @@
-"""One job whose second step is recorded: what the record says, and whether the estimate of memory was right.
-
-Its accelerator is a custom one: that of a CPU, described by hand.
-"""
+"""Tests profiling, and compares the memory estimate with the profile. The job uses a CPU declared as a custom accelerator."""
 
 import gzip
 import json
@@ -24,7 +21,7 @@ from tests.support.processes.ranks import Attempt, Job, job
 pytestmark = pytest.mark.component
 
 MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}
-"""4 million parameters: enough for what is counted to be more than what is not."""
+"""With 4 million parameters, the estimated tensors dominate the unmodeled overhead."""
 CASES: dict[str, dict[str, Any]] = {
     "stage 3": {"deepspeed": {"zero_optimization": {"stage": 3}}},
     "stage 2": {"deepspeed": {"zero_optimization": {"stage": 2}}},
@@ -62,21 +59,21 @@ def events(attempt: Attempt) -> list[dict[str, Any]]:
     return sorted(found, key=lambda event: float(event.get("ts", 0)))
 
 
-def test_a_table_says_where_the_time_went(recorded: tuple[Job, Attempt]) -> None:
+def test_summary_table_is_logged(recorded: tuple[Job, Attempt]) -> None:
     attempt = recorded[1]
-    assert re.search(r"^ +ms +calls +MiB kept +operation\n(.+\n){12}", attempt.output(0), re.MULTILINE)
+    assert re.search(r"^ +ms +calls +net MiB +operation\n(.+\n){12}", attempt.output(0), re.MULTILINE)
     (record,) = attempt.records("profile")
     assert "aten::mm" in {row["name"] for row in record["rows"]}
     assert not attempt.records("profile", rank=1)
 
 
-def test_writing_it_is_no_step_that_hangs(recorded: tuple[Job, Attempt]) -> None:
-    """Of a large model that takes minutes, and all other ranks wait."""
+def test_export_is_reported_as_the_profile_phase(recorded: tuple[Job, Attempt]) -> None:
+    """Exporting a large model's profile blocks all ranks for minutes, which must not look like a hang."""
     record = ProgressReader(recorded[1].envs[0].progress_file)
     assert record.read_phase_durations()[Phase.PROFILE][0] == 1
 
 
-def test_the_estimate_of_memory_is_what_was_needed(recorded: tuple[Job, Attempt]) -> None:
+def test_memory_estimate_matches_the_profile(recorded: tuple[Job, Attempt]) -> None:
     running, attempt = recorded
     (kept,) = re.findall(r"^STATE BYTES (\d+)$", attempt.output(0), re.MULTILINE)
     now = most = 0
@@ -87,7 +84,7 @@ def test_the_estimate_of_memory_is_what_was_needed(recorded: tuple[Job, Attempt]
     assert needed.device == pytest.approx(int(kept) + most, rel=0.25), (needed, int(kept), most)
 
 
-def test_below_stage_3_weights_are_gathered_after_the_update_alone(recorded: tuple[Job, Attempt]) -> None:
+def test_weights_stay_gathered_below_stage_3(recorded: tuple[Job, Attempt]) -> None:
     running, attempt = recorded
     collectives = [event["name"] for event in events(attempt) if event["name"].startswith("c10d::")]
     in_the_passes = collectives[: collectives.index("c10d::_reduce_scatter_base_")]

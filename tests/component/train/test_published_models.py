@@ -1,4 +1,4 @@
-"""Models as their makers have published them, downloaded from Hugging Face: the other tests do without."""
+"""Tests fine-tuning of published models, which are downloaded from Hugging Face."""
 
 import json
 import pydoc_data.topics
@@ -22,10 +22,10 @@ NUMBERS = ("vocab_size", "hidden_size", "num_hidden_layers")
         ("openai-community/gpt2", 124_439_808, {"vocab_size": 50257, "hidden_size": 768, "num_hidden_layers": 12}),
     ],
 )
-def test_it_knows_its_language_before_the_first_step(
+def test_pretrained_model_starts_with_a_low_loss(
     context: ForkServerContext, tmp_path: Path, name: str, parameters: int, as_published: dict[str, int]
 ) -> None:
-    """A loss of 10.8 is that of one who knows nothing."""
+    """A randomly initialized model has a loss of 10.8."""
     wanted = ["config.json", "model.safetensors", "tokenizer.json"]
     folder = Path(snapshot_download(name, allow_patterns=wanted))
     (tmp_path / "text").write_text("\n".join(pydoc_data.topics.topics.values()))

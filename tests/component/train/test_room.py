@@ -1,4 +1,4 @@
-"""What a rank may use of the memory of its container."""
+"""Tests how much of the container's memory is available to a rank."""
 
 import os
 from multiprocessing.context import ForkServerContext
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.component
 
 GIB = 2**30
 TIER_BYTES = GIB // 2
-"""It counts into the limit of the container, and takes the machine's memory where there is none."""
+"""The memory tier counts toward the container's limit, or toward physical memory if there is no limit."""
 
 
 def host_bytes(folder: Path, limit_bytes: int | None) -> int:
-    """Of one of two ranks."""
+    """Return the host memory available to one of two ranks."""
     import torch
 
     from ciuic_trainer.system import cgroup_memory
@@ -35,10 +35,10 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     return found.host
 
 
-def test_it_is_without_what_checkpoints_take(context: ForkServerContext, tmp_path: Path) -> None:
+def test_memory_tier_is_subtracted_from_the_limit(context: ForkServerContext, tmp_path: Path) -> None:
     assert call(context, host_bytes, tmp_path, 2 * GIB) == (2 * GIB - TIER_BYTES) // 2
 
 
-def test_without_a_limit_it_is_that_of_the_machine(context: ForkServerContext, tmp_path: Path) -> None:
+def test_physical_memory_is_used_without_a_limit(context: ForkServerContext, tmp_path: Path) -> None:
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     assert call(context, host_bytes, tmp_path, None) == (physical - TIER_BYTES) // 2

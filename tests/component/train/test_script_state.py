@@ -1,4 +1,4 @@
-"""What a script gives to `ciuic_trainer.checkpoint` and could not be given back is refused before it trains."""
+"""Tests the `ciuic_trainer.checkpoint` API for custom scripts."""
 
 import multiprocessing
 import os
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.component
 
 
 def refusals() -> list[str]:
-    """Of a cursor that is a number, and of one that is an array."""
+    """Return the validation errors for a state that holds an integer and for one that holds a NumPy array."""
     import numpy as np
 
     from ciuic_trainer.checkpoint import _require_loadable
@@ -35,7 +35,7 @@ def refusals() -> list[str]:
     return said
 
 
-def test_a_state_that_would_not_be_read_back_is_refused(context: ForkServerContext) -> None:
+def test_unloadable_state_is_rejected(context: ForkServerContext) -> None:
     number, array = call(context, refusals)
     assert not number
     assert array.startswith("the state_dict of SimpleNamespace has a numpy")
@@ -43,7 +43,7 @@ def test_a_state_that_would_not_be_read_back_is_refused(context: ForkServerConte
 
 
 def growth_of_a_partly_frozen_model() -> tuple[int, int]:
-    """Bytes: as foreseen before the first step, and as it came."""
+    """Return the estimated and actual size of the Adam moments in bytes."""
     import torch
 
     from ciuic_trainer.checkpoint import _estimate_moment_bytes
@@ -56,8 +56,8 @@ def growth_of_a_partly_frozen_model() -> tuple[int, int]:
     return foreseen, sum(moment.nbytes for one in optimizer.state.values() for moment in one.values() if moment.dim())
 
 
-def test_the_room_for_moments_is_what_they_take(context: ForkServerContext) -> None:
-    """More would refuse a script that trains a few layers of a large model."""
+def test_moment_estimate_ignores_frozen_parameters(context: ForkServerContext) -> None:
+    """An overestimate would reject a script that trains only a few layers of a large model."""
     foreseen, came = call(context, growth_of_a_partly_frozen_model)
     assert foreseen == came > 0
 
@@ -73,7 +73,7 @@ def keep_without_an_agent() -> int:
     return completed
 
 
-def test_without_an_agent_nothing_is_kept(context: ForkServerContext) -> None:
+def test_checkpointing_is_disabled_without_an_agent(context: ForkServerContext) -> None:
     assert call(context, keep_without_an_agent) == 0
 
 
@@ -94,14 +94,14 @@ def test_one_rank_needs_no_process_group(context: ForkServerContext, tmp_path: P
 
 
 def rates(folder: Path) -> list[float]:
-    """Of the step after a checkpoint: without a restart, and after one. The script gives the engine alone."""
+    """Return the learning rate after a checkpoint, without and with a restart. Only the engine is passed to the API."""
     import deepspeed
     import torch
 
     from ciuic_trainer import checkpoint
 
     env = alone(folder)
-    deepspeed.ops.__compatible_ops__ = {}  # nothing is compiled
+    deepspeed.ops.__compatible_ops__ = {}  # Avoid compiling extensions.
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
     warmup = {"warmup_min_lr": 0, "warmup_max_lr": 1.0, "warmup_num_steps": 100, "warmup_type": "linear"}
     settings = {
@@ -127,13 +127,13 @@ def rates(folder: Path) -> list[float]:
     return found
 
 
-def test_the_engines_own_scheduler_comes_back(context: ForkServerContext, tmp_path: Path) -> None:
+def test_engine_scheduler_is_restored(context: ForkServerContext, tmp_path: Path) -> None:
     uninterrupted, restarted = call(context, rates, tmp_path)
     assert restarted == uninterrupted > 0
 
 
 def make_pools() -> int:
-    """As a script does that tokenises its next samples."""
+    """Create worker pools as a script might for tokenization, and return the number of SIGTERMs handled."""
     from ciuic_trainer.checkpoint import _reset_signal_in_children
 
     asked: list[int] = []
@@ -146,6 +146,6 @@ def make_pools() -> int:
     return len(asked)
 
 
-def test_pools_of_a_script_end(context: ForkServerContext) -> None:
-    """Their workers are ended by the signal that asks the script to stop."""
+def test_worker_pools_can_terminate(context: ForkServerContext) -> None:
+    """Pools stop their workers with SIGTERM, so the workers must not inherit the script's handler."""
     assert call(context, make_pools) == 1

@@ -1,4 +1,4 @@
-"""`sequenceLength: auto`: what the rank with the least memory has room for, and later attempts keep."""
+"""Tests that `sequenceLength: auto` fits the rank with the least memory and stays fixed after a restart."""
 
 import os
 from functools import partial
@@ -26,7 +26,7 @@ def one_has_little(limit_bytes: int) -> None:
         cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
 
 
-def test_it_is_found_once(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     training = {
         "steps": 4,
         "data": {"path": str(data)},
@@ -38,8 +38,8 @@ def test_it_is_found_once(context: ForkServerContext, data: Path, tmp_path: Path
         shortest = estimate_memory(running.training, RANKS, cpu=True).device
         first = running.start(1, patch=partial(one_has_little, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION)))
         assert first.wait() == (0, 0), first.outputs()
-        assert f" 1 samples of {MIN_AUTO_SEQUENCE_LENGTH} tokens at once" in first.output(0)
+        assert f"micro-batch size 1 and sequence length {MIN_AUTO_SEQUENCE_LENGTH}\n" in first.output(0)
         later = running.start(2, restore=CheckpointId(2, 1))
         assert later.wait() == (0, 0), later.outputs()
         losses = first.losses()
-        assert later.losses() == {step: losses[step] for step in (3, 4)}, "this machine has room for longer samples"
+        assert later.losses() == {step: losses[step] for step in (3, 4)}, "more memory must not change the length"

@@ -1,4 +1,4 @@
-"""One real rank of two gets a ninth of the time: both then take equally long for a step, and yet it is the one."""
+"""Tests that compute time identifies a straggler, although all ranks have the same step time."""
 
 import signal
 import threading
@@ -21,11 +21,11 @@ from tests.support.workloads.injections import inject_at_steps
 pytestmark = pytest.mark.component
 
 RUNS_SECONDS = 0.0005
-"""Much less than its own work in a step takes: no step goes unhurt."""
+"""The time slice is much shorter than a step's compute time, so every step is affected."""
 SLOWER = 8
-"""So many times as long as it has run it is stopped, also where the machine lets it run for longer."""
+"""The rank is paused for this multiple of the time that it actually ran."""
 STEP = {"microBatchSize": 4, "gradientAccumulation": 1}
-"""Its own work takes 20 ms or more, so that one which is stopped late is still hurt."""
+"""This batch takes at least 20 ms to compute, so even a late pause affects it."""
 
 
 @contextmanager
@@ -49,7 +49,7 @@ def slowed(attempt: Attempt, rank: int) -> Iterator[None]:
         thread.join()
 
 
-def test_its_own_work_takes_longer_and_that_of_its_peer_does_not(
+def test_only_the_straggler_reports_a_longer_compute_time(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
@@ -59,11 +59,11 @@ def test_its_own_work_takes_longer_and_that_of_its_peer_does_not(
         assert min(before) > 0
         with slowed(attempt, 1):
             until(lambda: is_slower(attempt, 1.5 * DETECTION_RATIO))
-        print(f"seconds of own work: {before} before, {work_seconds(attempt)} with rank 1 slowed")
+        print(f"compute seconds: {before} before, {work_seconds(attempt)} with rank 1 slowed")
 
 
 def work_seconds(attempt: Attempt) -> list[float]:
-    """Medians of some steps."""
+    """Return each rank's median compute time in seconds."""
     return [found.compute_seconds for env in attempt.envs if (found := ProgressReader(env.progress_file).read())]
 
 
@@ -73,7 +73,7 @@ def is_slower(attempt: Attempt, times: float) -> bool:
     return len(found) == 2 and found[1] > times * found[0] > 0
 
 
-def test_chaos_holds_a_rank_up_in_its_own_work(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_injected_slowdown_increases_compute_time(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, {WINDOW_STEPS: "slow"}))
         until(lambda: is_slower(attempt, 2 * DETECTION_RATIO))

@@ -1,4 +1,4 @@
-"""Curves for Weights & Biases and MLflow, written by their own packages, which no image of ours has, and read back."""
+"""Tests the Weights & Biases and MLflow trackers with the real packages, which the images do not include."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from tools.python_environment import cache_folder
 
 pytestmark = [pytest.mark.component, pytest.mark.soak]
 PACKAGES = ("wandb==0.31.0", "mlflow==3.18.0")
-"""700 MB with what they need."""
+"""These packages take 700 MB with their dependencies."""
 WRITE = """
 import sys
 from pathlib import Path
@@ -36,7 +36,7 @@ print(json.dumps({metric.step: metric.value for metric in client.get_metric_hist
 """
 
 
-def test_they_are_read_back(tmp_path: Path) -> None:
+def test_wandb_and_mlflow_metrics_round_trip(tmp_path: Path) -> None:
     install = [
         str(cache_folder() / "tools/bin/uv"),
         "pip",

@@ -1,4 +1,4 @@
-"""Two real ranks: they learn, die, stop, resume, and the losses stay the same to the last bit."""
+"""Tests training on two real ranks, including bitwise exact resumption after kills and stop requests."""
 
 import math
 import re
@@ -33,11 +33,11 @@ WORLD_SIZE = 2
 
 ADAPTIVE = {"windowSteps": 4, "minImprovement": 0.08}
 STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
-"""They act before and after the places where the test kills and stops."""
+"""The stages take effect before and after the steps at which the test interrupts training."""
 
 
 def training(data: Path, **changes: Any) -> dict[str, Any]:
-    """Everything that keeps state is on."""
+    """Return a training spec that enables every stateful feature."""
     return {
         "steps": STEPS,
         "data": {"path": str(data)},
@@ -52,7 +52,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
 def clean(
     context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:
-    """A run that nothing disturbed."""
+    """Run an uninterrupted job as the baseline."""
     folder = tmp_path_factory.mktemp("clean")
     fields = training(data, trackers=["JsonLines", "TensorBoard"])
     with job(context, folder, fields, memory_every=10, checkpoint_every=STEPS) as running:
@@ -61,15 +61,15 @@ def clean(
         yield running, attempt
 
 
-def test_it_learns(clean: tuple[Job, Attempt]) -> None:
+def test_loss_decreases(clean: tuple[Job, Attempt]) -> None:
     losses, evaluations = clean[1].losses(), clean[1].evaluations()
-    assert losses[1] == pytest.approx(math.log(1024), abs=0.1), "starts as one who knows nothing"
+    assert losses[1] == pytest.approx(math.log(1024), abs=0.1), "the initial predictions are uniform"
     assert losses[1] - losses[STEPS] >= 1.0
-    assert evaluations[0] - evaluations[STEPS] >= 1.0, "on the held-out part too"
+    assert evaluations[0] - evaluations[STEPS] >= 1.0, "the held-out loss decreases too"
     assert sorted(evaluations) == [0, 20, STEPS]
 
 
-def test_every_step_is_logged_once_and_alike_by_all_ranks(clean: tuple[Job, Attempt]) -> None:
+def test_all_ranks_log_every_step_once(clean: tuple[Job, Attempt]) -> None:
     for rank in range(WORLD_SIZE):
         records = clean[1].records("step", rank)
         assert [record["step"] for record in records] == list(range(1, STEPS + 1))
@@ -77,7 +77,7 @@ def test_every_step_is_logged_once_and_alike_by_all_ranks(clean: tuple[Job, Atte
     assert clean[1].losses(0) == clean[1].losses(1)
 
 
-def test_each_step_has_its_planned_rate_times_what_the_controllers_say(clean: tuple[Job, Attempt]) -> None:
+def test_learning_rate_is_the_schedule_times_all_factors(clean: tuple[Job, Attempt]) -> None:
     plan, layers = clean[0].training.learning_rate, 3
     warmups = [compute_warmup_steps(plan, band, layers) for band in group_layers(plan, layers)]
     annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
@@ -91,15 +91,15 @@ def test_each_step_has_its_planned_rate_times_what_the_controllers_say(clean: tu
     assert by_annealing < 1 and len({record["micro_steps"] for record in clean[1].records("step")}) == 3
 
 
-def test_what_a_step_took_is_logged(clean: tuple[Job, Attempt]) -> None:
+def test_step_time_and_memory_are_logged(clean: tuple[Job, Attempt]) -> None:
     for rank in range(WORLD_SIZE):
         for record in clean[1].records("step", rank):
             assert 0 < record["data_milliseconds"] < record["milliseconds"]
             assert 100 * 2**20 < record["memory_bytes"] < 4 * 2**30
-            assert "mfu" not in record, "nobody states the peak of a CPU"
+            assert "mfu" not in record, "a CPU has no known peak FLOP/s"
 
 
-def test_the_load_of_each_expert_is_logged_now_and_then(clean: tuple[Job, Attempt]) -> None:
+def test_expert_load_is_logged_periodically(clean: tuple[Job, Attempt]) -> None:
     records, first = clean[1].records("experts"), clean[1].records("step")[0]
     assert [(record["step"], record["router"]) for record in records] == [
         (1, f"model.layers.{layer}.mlp.gate") for layer in (1, 2)
@@ -111,7 +111,7 @@ def test_the_load_of_each_expert_is_logged_now_and_then(clean: tuple[Job, Attemp
     assert clean[1].records("experts", rank=1) == []
 
 
-def test_files_for_other_tools_are_left(clean: tuple[Job, Attempt]) -> None:
+def test_tracker_files_are_written(clean: tuple[Job, Attempt]) -> None:
     logs, attempt = clean[0].folder / "logs", clean[1]
     for rank in range(WORLD_SIZE):
         name = f"rank-{rank:05d}.jsonl"
@@ -120,27 +120,27 @@ def test_files_for_other_tools_are_left(clean: tuple[Job, Attempt]) -> None:
     assert b"loss" in curves.read_bytes()
 
 
-def test_the_best_checkpoint_is_known(clean: tuple[Job, Attempt]) -> None:
-    """Of those that go to S3: the one that was evaluated best."""
+def test_best_checkpoint_is_recorded(clean: tuple[Job, Attempt]) -> None:
+    """The best checkpoint is the uploaded one with the lowest evaluation loss."""
     pinned, payload = clean[0].tier(0).open_verified(clean[0].newest())
     with pinned:
         assert parse_shard(payload).state["train"]["best_checkpoint"] == {"step": STEPS, "attempt": 1}
 
 
-def test_people_see_one_line_per_step(clean: tuple[Job, Attempt]) -> None:
+def test_rank_0_prints_one_line_per_step(clean: tuple[Job, Attempt]) -> None:
     lines = re.findall(r"^step (\d+)/40 \| loss (\S+) \| lr [^|]+ \| grad norm \S+ \| \S+ tokens/s \| \S+ ms$",
                        clean[1].output(0), re.MULTILINE)  # fmt: skip
     assert {int(step): float(loss) for step, loss in lines} == clean[1].losses()
     assert "step" not in clean[1].output(1)
 
 
-def test_routers_are_balanced_alike_on_all_ranks(clean: tuple[Job, Attempt]) -> None:
+def test_routing_bias_is_equal_on_all_ranks(clean: tuple[Job, Attempt]) -> None:
     biases = [shard_bytes(clean[0], rank, "buffer.model.layers.1.mlp.gate.e_score_correction_bias") for rank in (0, 1)]
     assert biases[0] == biases[1]
     assert any(memoryview(biases[0]).cast("f"))
 
 
-def test_killed_stopped_and_resumed_it_makes_the_same_losses(
+def test_losses_are_identical_after_kill_stop_and_resume(
     clean: tuple[Job, Attempt], context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, training(data), memory_every=10, checkpoint_every=1000) as running:
@@ -151,7 +151,7 @@ def test_killed_stopped_and_resumed_it_makes_the_same_losses(
         killed.send(1, signal.SIGKILL)
         killed.send(0, signal.SIGCONT)
         codes = killed.wait()
-        assert codes[1] == -signal.SIGKILL and codes[0] != 0, "nobody goes on alone"
+        assert codes[1] == -signal.SIGKILL and codes[0] != 0, "the surviving rank must fail too"
         assert running.newest() == CheckpointId(10, 1)
 
         stopped = running.start(2, restore=running.newest(), patch=held)
@@ -172,7 +172,7 @@ def test_killed_stopped_and_resumed_it_makes_the_same_losses(
     assert min(stopped.losses()) == 11 and min(resumed.losses()) == last + 1
     assert killed.losses() | stopped.losses() | resumed.losses() == clean[1].losses()
     annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
-    assert 10 < min(annealed) < last < max(annealed), "else this would show nothing"
+    assert 10 < min(annealed) < last < max(annealed), "the rate must drop before and after the stop"
     parts = (killed, stopped, resumed)
     assert annealed == {r["step"]: r["factor"] for part in parts for r in part.records("lr-reduced")}
     assert killed.evaluations() | stopped.evaluations() | resumed.evaluations() == clean[1].evaluations()
@@ -194,7 +194,7 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
 
 
 def rate_factor_without_adaptive() -> float:
-    """Of a job that had been annealed before it was suspended."""
+    """Return the learning rate factor of a job that resumes with reduceOnPlateau turned off."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
     from ciuic_trainer.train.trainer import apply_spec_changes, compute_lr_factor
@@ -205,7 +205,7 @@ def rate_factor_without_adaptive() -> float:
 
 
 def best_before_and_after() -> list[float | None]:
-    """Of a job that evaluates as many samples as before, and then more; the checkpoint is kept until there is a better one."""
+    """Return the best losses after resuming with the same and then a larger evaluation set."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.trainer import apply_spec_changes
 
@@ -218,17 +218,16 @@ def best_before_and_after() -> list[float | None]:
     return found
 
 
-def test_the_loss_of_other_samples_is_no_record(context: ForkServerContext) -> None:
+def test_best_loss_is_reset_when_the_evaluation_set_changes(context: ForkServerContext) -> None:
     assert call(context, best_before_and_after) == [5.5, 5.5, 5.5, 5.5, None, None]
 
 
-def test_without_adaptive_the_planned_rate_holds_again(context: ForkServerContext) -> None:
+def test_disabling_reduce_on_plateau_restores_the_scheduled_rate(context: ForkServerContext) -> None:
     assert call(context, rate_factor_without_adaptive) == 1.0
 
 
 def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
-    """At the place of the checkpoint, and twelve samples later, of a job whose sources got other weights meanwhile; then how many
-    losses the guards still compare with."""
+    """Change the source weights. Return the source positions before, after and twelve samples later, and the baseline size."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.data.mixture import Mixture
     from ciuic_trainer.train.optim.guards import GuardState
@@ -251,7 +250,7 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
     return [before, state.mixture.consumed_before(60), state.mixture.consumed_before(72), (len(state.guard.losses),)]
 
 
-def test_sources_with_other_weights_go_on_where_they_were(context: ForkServerContext) -> None:
+def test_sources_keep_their_positions_when_weights_change(context: ForkServerContext) -> None:
     assert call(context, samples_of_sources_before_and_after) == [(40, 20), (40, 20), (43, 29), (0,)]
 
 
@@ -263,12 +262,16 @@ def other_value(shard: memoryview) -> None:
 @pytest.mark.parametrize(
     ("altered", "text", "sentence"),
     [
-        (other_value, None, "parameters or optimizer state differ from what was saved, though the checksum holds"),
+        (
+            other_value,
+            None,
+            "parameters or optimizer state differ from what was saved, although the shard's checksum is valid",
+        ),
         (None, "Other words.\n" * 5000, "the checkpoint is incompatible: the digest of training.data is "),
     ],
-    ids=["a moment is another", "the data at the same place are others"],
+    ids=["corrupted moment", "changed data"],
 )
-def test_a_checkpoint_that_does_not_fit_is_refused(
+def test_damaged_or_incompatible_checkpoint_is_rejected(
     clean: tuple[Job, Attempt],
     context: ForkServerContext,
     data: Path,
@@ -289,10 +292,10 @@ def test_a_checkpoint_that_does_not_fit_is_refused(
     assert sentence in refused.output(0)
 
 
-def test_the_rank_whose_part_is_damaged_tells_its_agent(
+def test_only_the_rank_with_a_damaged_shard_reports_it(
     clean: tuple[Job, Attempt], context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    """Else the next attempt restores it again. The others keep silent: their nodes are sound."""
+    """The report prevents restoring the same shard again. The other ranks send none, because their nodes are healthy."""
     newest = clean[0].newest()
     held = shards(clean[0], newest)
     other_value(memoryview(held[1]))
@@ -303,7 +306,7 @@ def test_the_rank_whose_part_is_damaged_tells_its_agent(
         assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
         told = [one for one in all_of(receiver) if isinstance(one, messages.RestoreFailed)]
     assert [(one.rank, one.failure.checkpoint) for one in told] == [(1, newest)]
-    assert "the part of another rank differs from what was saved" in refused.output(0)
+    assert "the checkpoint shard of another rank differs from what was saved" in refused.output(0)
 
 
 def as_if_downloaded(running: Job, checkpoint: CheckpointId) -> None:
@@ -329,7 +332,7 @@ def bring(
     held: list[bytearray],
     alter: Callable[[memoryview], None] | None = None,
 ) -> None:
-    """As the agent does with what comes from S3."""
+    """Write shards to the memory tiers, as the agent does after a download from S3."""
     for rank, shard in enumerate(held):
         if alter is not None:
             alter(memoryview(shard))

@@ -1,4 +1,4 @@
-"""What a job says of its model, as transformers takes it."""
+"""Tests the translation of `training.model` to a transformers configuration."""
 
 import json
 from pathlib import Path
@@ -19,7 +19,7 @@ from ciuic_trainer.train.model.build import build_transformers_config
 pytestmark = pytest.mark.component
 
 LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
-"""The one preset whose queries are not compressed, and whose experts are not in groups."""
+"""DeepSeek-V2-Lite is the only preset without query compression and expert groups."""
 
 
 @pytest.mark.parametrize(
@@ -33,8 +33,8 @@ def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, bill
     assert model.dimensions().parameters == pytest.approx(billions * 1e9, rel=0.01)
 
 
-def test_deepseek_v3_is_the_published_one() -> None:
-    """transformers' own values are those of its config.json."""
+def test_deepseek_v3_matches_the_published_config() -> None:
+    """The defaults in transformers equal the published config.json."""
     ours, published = (
         build_transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict(),
         DeepseekV3Config().to_dict(),
@@ -44,11 +44,11 @@ def test_deepseek_v3_is_the_published_one() -> None:
 
 
 @pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
-def test_operations_are_those_that_torch_counts(fields: dict[str, object]) -> None:
+def test_flops_match_the_pytorch_counter(fields: dict[str, object]) -> None:
     samples, length = 2, 96
     model = Model.model_validate(fields)
     config = build_transformers_config(model, length)
-    config._attn_implementation = config._experts_implementation = "eager"  # of which torch counts each product
+    config._attn_implementation = config._experts_implementation = "eager"  # The counter sees all eager matmuls.
     built = AutoModelForCausalLM.from_config(config)
     with FlopCounterMode(display=False) as counter:
         built(input_ids=torch.ones(samples, length, dtype=torch.int64)).logits.sum().backward()
@@ -59,8 +59,8 @@ def test_operations_are_those_that_torch_counts(fields: dict[str, object]) -> No
 @pytest.mark.parametrize(
     ("model_type", "name"), [("deepseek_v2", "attention_dropout"), ("gemma2", "final_logit_softcapping")]
 )
-def test_a_fraction_that_the_api_server_writes_without_one(model_type: str, name: str) -> None:
-    """0.0 comes as 0."""
+def test_integers_are_converted_for_float_fields(model_type: str, name: str) -> None:
+    """The API server serializes 0.0 as 0."""
     sizes = {"vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 1}
     model = Model.model_validate({"config": {"model_type": model_type, **sizes, name: 0}, "parameters": 9999})
     assert isinstance(getattr(build_transformers_config(model, 64), name), float)
@@ -71,17 +71,17 @@ def test_a_fraction_that_the_api_server_writes_without_one(model_type: str, name
     [
         (
             {"model_type": "nothing"},
-            "training.model.config.model_type is 'nothing', of which transformers has no causal",
+            "training.model.config.model_type is 'nothing', for which transformers has no causal",
         ),
-        ({"model_type": "vit"}, "training.model.config.model_type is 'vit', of which transformers has no causal"),
-        ({"model_type": "llama", "intermediate_size": "x"}, "training.model.config is refused by transformers: "),
+        ({"model_type": "vit"}, "training.model.config.model_type is 'vit', for which transformers has no causal"),
+        ({"model_type": "llama", "intermediate_size": "x"}, "training.model.config is rejected by transformers: "),
         (
             {"model_type": "gpt2", "num_attention_heads": 1, "max_position_embeddings": 32},
             "sequenceLength is 64 and the model has 32 positions",
         ),
     ],
 )
-def test_a_config_that_transformers_does_not_take_is_refused(config: dict[str, object], sentence: str) -> None:
+def test_invalid_config_is_rejected(config: dict[str, object], sentence: str) -> None:
     fields = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, **config}
     with pytest.raises(ConfigurationError, match=sentence):
         build_transformers_config(Model.model_validate({"config": fields, "parameters": 9}), 64)
@@ -94,7 +94,7 @@ def test_a_model_without_positions_takes_samples_of_any_length() -> None:
 
 
 def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
-    """Else it would have to be made a SyncBatchNorm. Vision parts have some, which are not built here."""
+    """A BatchNorm would need conversion to SyncBatchNorm. Only vision components have one, and they are not built."""
     folder = Path(models.__file__).parent
     named = [
         model_type
@@ -102,7 +102,7 @@ def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
         for file in (folder / model_type_to_module_name(model_type)).glob("modeling_*.py")
         if "BatchNorm" in file.read_text()
     ]
-    assert named, "else it looks in the wrong place"
+    assert named, "the search must find the model sources"
     for model_type in named:
         with torch.device("meta"):
             built = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type))

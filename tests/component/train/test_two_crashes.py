@@ -1,4 +1,4 @@
-"""Two attempts die around one step, each with a copy of it in another rank's memory: the copies are never mixed."""
+"""Tests that shards of the same step from two crashed attempts are never mixed."""
 
 from functools import partial
 from multiprocessing.context import ForkServerContext
@@ -20,7 +20,7 @@ STEP = 16
 
 
 def everywhere(running: Job) -> set[CheckpointId]:
-    """As the operator sees it."""
+    """Return the snapshots that the operator considers complete."""
     reports = {
         rank: quiet(rank, 4, local_checkpoints=tuple(held.checkpoint for held in running.held(rank)))
         for rank in range(2)
@@ -28,7 +28,7 @@ def everywhere(running: Job) -> set[CheckpointId]:
     return find_complete_snapshots(reports, 2)
 
 
-def test_every_restored_shard_is_of_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+def test_restored_shards_come_from_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     with job(context, tmp_path, training(data, **LITTLE | {"steps": STEP + 2}), memory_every=1) as running:
         second = running.start(2, patch=partial(kill_before_snapshot, 1, STEP, 1.1))
         assert second.wait()[1] == -9, second.outputs()
@@ -36,7 +36,9 @@ def test_every_restored_shard_is_of_one_attempt(context: ForkServerContext, data
         third = running.start(3, CheckpointId(STEP - 1, 2), partial(kill_before_snapshot, 0, STEP, 0.9))
         assert third.wait()[0] == -9, third.outputs()
         newest = [max(held.checkpoint for held in running.held(rank)) for rank in range(2)]
-        assert newest == [CheckpointId(STEP, 2), CheckpointId(STEP, 3)], "both have the step, of different attempts"
+        assert newest == [CheckpointId(STEP, 2), CheckpointId(STEP, 3)], (
+            "the ranks have the step from different attempts"
+        )
         assert max(everywhere(running)) == CheckpointId(STEP - 1, 2)
         fourth = running.start(4, max(everywhere(running)))
         assert fourth.wait() == (0, 0), fourth.outputs()
@@ -44,4 +46,4 @@ def test_every_restored_shard_is_of_one_attempt(context: ForkServerContext, data
         {record["parameters_digest"] for record in one.records("checkpoint", rank) if record["step"] == STEP}
         for rank, one in enumerate((second, third))
     ]
-    assert digests[0] and digests[1] and digests[0] != digests[1], "the state of each attempt is its own"
+    assert digests[0] and digests[1] and digests[0] != digests[1], "the attempts must have different state"

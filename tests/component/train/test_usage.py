@@ -1,5 +1,4 @@
-"""The share of what the devices could compute, and when their free memory is given back. (Operations of a model:
-test_transformers_config.py.)"""
+"""Tests the MFU calculation and when the device's memory cache is emptied."""
 
 import importlib
 import re
@@ -24,12 +23,12 @@ LITE = Training.model_validate({"steps": 1, "model": {"preset": "DeepSeek-V2-Lit
 LLAMA = {"model_type": "llama", "vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1}
 
 
-def test_a_model_with_2_4_billion_active_parameters_at_the_peak_of_8_gpus() -> None:
+def test_peak_throughput_of_v2_lite_on_8_gpus() -> None:
     found = tokens_per_second_at_peak(LITE, 989e12, 8)
     assert found == pytest.approx(8 * 989e12 / (6 * 2.4e9 + 6 * 27 * 16 * 320 * 4096), rel=0.05)
 
 
-def test_what_is_not_known_is_not_told() -> None:
+def test_mfu_is_omitted_if_flops_are_unknown() -> None:
     other = Training.model_validate({"steps": 1, "model": {"config": LLAMA, "parameters": 999}})
     assert tokens_per_second_at_peak(other, 989e12, 8) is None
     usage = UsageMeter(LITE, torch.bfloat16, Device(torch.device("cpu"), torch.cpu, "gloo"), 8)
@@ -37,7 +36,7 @@ def test_what_is_not_known_is_not_told() -> None:
 
 
 def say_when_emptied() -> None:
-    """By the vendor's module of torch, which is not asked on a CPU."""
+    """Print a line whenever the cache is emptied, using a fake CUDA module because a CPU has no cache."""
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     ours = device.Device.empty_cache
 

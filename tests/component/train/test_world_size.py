@@ -1,4 +1,4 @@
-"""A run goes on with another number of ranks: real ranks, a real S3 server, and the agent's own upload and restore."""
+"""Tests resuming with a different world size, using real ranks, a real S3 server and the agent's transfer code."""
 
 import random
 import signal
@@ -27,11 +27,11 @@ pytestmark = pytest.mark.component
 STEPS = 9
 EVERY = 3
 SAMPLES = 12
-"""Of each step, at every world size: so the losses are the same but for the order of summation."""
+"""The global batch size is the same for every world size, so losses differ only by summation order."""
 TOLERANCE = 2e-4
 SIZES = (1, 2, 3)
 OTHERWISE = {"microBatchSize": "auto", "deepspeed": {"zero_optimization": {"stage": 1, "overlap_comm": True}}}
-"""For 3 ranks. Neither the stage of ZeRO nor what is computed at once changes a loss or a checkpoint."""
+"""The three-rank job uses these settings, because ZeRO stage and micro-batch size must not affect losses or checkpoints."""
 
 
 def training(data: Path, world_size: int) -> dict[str, Any]:
@@ -47,7 +47,7 @@ def training(data: Path, world_size: int) -> dict[str, Any]:
 
 @dataclass
 class Run:
-    """What jobs of any size have in common: their checkpoints."""
+    """Holds the checkpoints that jobs of different world sizes share."""
 
     s3: Gateway
     context: ForkServerContext
@@ -57,7 +57,7 @@ class Run:
     lineage: list[ciuic_api.wire.lineage.Attempt] = field(default_factory=list)
 
     def job(self, world_size: int) -> Any:
-        """In new pods: nothing is in their memory."""
+        """Create a job with empty memory tiers, as in new pods."""
         folder = self.folder / f"job-{self.attempts}"
         return job(self.context, folder, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
 
@@ -98,7 +98,7 @@ def run(s3: Gateway, context: ForkServerContext, data: Path, tmp_path: Path) -> 
 
 
 def digest(attempt: Attempt, step: int) -> str:
-    """Of all parameters, as the ranks had them when they made the checkpoint."""
+    """Return the global parameter digest that the ranks logged for a checkpoint."""
     parts = [
         int(record["parameters_digest"], 16)
         for env in attempt.envs
@@ -110,7 +110,7 @@ def digest(attempt: Attempt, step: int) -> str:
 
 
 def goes_on(run: Run, saved: CheckpointId, written: Attempt, size: int, whole: dict[int, float]) -> Iterator[Job]:
-    """With `size` ranks from `saved`, which those of `written` made, to the end; `whole`: losses without a break."""
+    """Resume `saved` on `size` ranks, train to the end and compare the losses with an uninterrupted baseline."""
     with run.job(size) as running:
         attempt = run.start(running, saved)
         assert attempt.wait() == (0,) * size, attempt.outputs()
@@ -119,7 +119,7 @@ def goes_on(run: Run, saved: CheckpointId, written: Attempt, size: int, whole: d
         losses = attempt.losses()
         assert list(losses) == list(range(saved.step + 1, STEPS + 1))
         if size == len(written.envs):
-            assert losses == {step: whole[step] for step in losses}, "to the last bit"
+            assert losses == {step: whole[step] for step in losses}, "the same world size must be bitwise exact"
         assert losses == pytest.approx({step: whole[step] for step in losses}, abs=TOLERANCE)
         yield running
 
@@ -136,7 +136,9 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
         assert 0 not in first.wait()
         saved = run.upload(running, CheckpointId(EVERY, run.attempts))
     whole = clean.losses()
-    assert min(abs(whole[step] - whole[step + 1]) for step in range(1, STEPS)) > 10 * TOLERANCE, "else it shows nothing"
+    assert min(abs(whole[step] - whole[step + 1]) for step in range(1, STEPS)) > 10 * TOLERANCE, (
+        "consecutive losses must be distinguishable"
+    )
     for _ in goes_on(run, saved, first, 1, whole):
         pass
     for running in goes_on(run, saved, first, 3, whole):
@@ -155,7 +157,7 @@ def test_killed_anywhere_and_restored_at_every_size(run: Run, seed: int) -> None
             assert clean.wait() == (0,) * before, clean.outputs()
         with run.job(before) as running:
             killed = run.start(running)
-            killed.reach(chance.randrange(EVERY + 1, STEPS))  # the copy of step EVERY is made by then
+            killed.reach(chance.randrange(EVERY + 1, STEPS))  # The snapshot of step EVERY exists by then.
             killed.send(chance.randrange(before), signal.SIGKILL)
             assert 0 not in killed.wait()
             saved = run.upload(running, running.newest())

@@ -1,4 +1,4 @@
-"""All that a rank holds between two steps, each value under the path that leads to it. Used by test_state."""
+"""Dumps all state that is reachable from a rank's trainer, keyed by attribute path."""
 
 import enum
 import functools
@@ -16,11 +16,11 @@ from typing import Any
 
 PLAIN = (type(None), bool, int, float, str, bytes, enum.Enum)
 OPAQUE = (types.ModuleType, type, logging.Logger)
-"""Shared by the whole process: nothing of a training is kept in them."""
+"""These types are shared by the whole process and hold no training state."""
 
 
 def write_state(folder: Path, before_step: int) -> None:
-    """A patch for ranks: a file of each, with what the loop has at hand when it begins this step."""
+    """Patch a rank to write its trainer's state to a file just before the given step."""
     stepper: Any = importlib.import_module("ciuic_trainer.train.step").Stepper
     original = stepper.run_step
 
@@ -35,14 +35,14 @@ def write_state(folder: Path, before_step: int) -> None:
 
 
 def walk(roots: dict[str, Any]) -> dict[str, str]:
-    """Breadth first, so that what many hold has a short name; and the generators of random numbers, which nobody holds."""
+    """Flatten the object graph and the global RNG states. Breadth-first order gives shared objects their shortest path."""
     import numpy as np
     import torch
 
     generators = {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state()}
     todo: deque[tuple[str, Any]] = deque((roots | {"generators": generators}).items())
     found: dict[str, str] = {}
-    seen: dict[int, Any] = {}  # kept, so that no later object gets the same number
+    seen: dict[int, Any] = {}  # Holding references prevents reuse of object IDs.
     while todo:
         path, thing = todo.popleft()
         if isinstance(thing, PLAIN):
@@ -61,7 +61,7 @@ def walk(roots: dict[str, Any]) -> dict[str, str]:
 
 def _parts(thing: Any) -> Iterator[tuple[Any, Any]]:
     if isinstance(thing, (dict, types.MappingProxyType)):
-        # Keys that are objects, as parameters are, have their place for a name.
+        # Object keys, such as parameters, are named by their index.
         yield from (
             (key if isinstance(key, PLAIN) else number, value) for number, (key, value) in enumerate(thing.items())
         )
@@ -87,7 +87,7 @@ def _digest(values: Any) -> str:
 
 
 def _draw() -> None:
-    """From each generator, as a model with dropout does: else they would be where their seed puts them."""
+    """Advance every RNG, as dropout would, so that its state differs from the freshly seeded one."""
     import numpy as np
     import torch
 

@@ -1,4 +1,4 @@
-"""How many micro-steps a step has, and what they do to the learning rate."""
+"""Tests the gradient accumulation schedule and its effect on the learning rate."""
 
 from typing import Any
 
@@ -26,25 +26,25 @@ def accumulation(**fields: Any) -> Accumulation:
         pytest.param(1, 1000, 1, id="a base of one grows only when it doubles"),
     ],
 )
-def test_by_step_with_its_defaults(base: int, completed: int, count: int) -> None:
+def test_by_step_default_schedule(base: int, completed: int, count: int) -> None:
     assert compute_micro_steps(base, accumulation(), completed) == count
 
 
 def test_no_micro_step_is_lost_to_rounding() -> None:
-    """25 times 1.16 is a little less than 29 to a computer."""
+    """In floating point, 25 times 1.16 is slightly less than 29."""
     assert compute_micro_steps(25, accumulation(stages=[{"fromStep": 1, "factor": 1.16}]), 1) == 29
 
 
-def test_fixed_looks_at_no_stage() -> None:
+def test_fixed_mode_ignores_stages() -> None:
     assert compute_micro_steps(8, Accumulation(), 10**6) == 8
 
 
-def test_stages_of_ones_own() -> None:
+def test_custom_stages() -> None:
     chosen = accumulation(stages=[{"fromStep": 2, "factor": 0.1}, {"fromStep": 4, "factor": 3}])
     assert [compute_micro_steps(4, chosen, completed) for completed in range(6)] == [4, 4, 1, 1, 12, 12]
 
 
-def test_by_step_begins_with_eight() -> None:
+def test_by_step_defaults_to_eight_micro_steps() -> None:
     def counts(**fields: Any) -> list[int]:
         training = Training.model_validate({"steps": 9999, "accumulation": {"mode": "ByStep"}} | fields)
         return [
@@ -57,12 +57,12 @@ def test_by_step_begins_with_eight() -> None:
 
 
 @pytest.mark.parametrize(("scaling", "factor"), [("None", 1.0), ("SquareRoot", 2.0), ("Linear", 4.0)])
-def test_the_rate_follows(scaling: str, factor: float) -> None:
+def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> None:
     assert compute_rate_factor(8, accumulation(rateScaling=scaling), 32) == factor
     assert compute_rate_factor(8, accumulation(rateScaling=scaling), 8) == 1.0
 
 
-def test_what_is_drawn_before_is_what_the_trainer_will_do() -> None:
+def test_plotted_schedule_matches_the_trainer() -> None:
     fields = {"mode": "ByStep", "stages": [{"fromStep": 50, "factor": 4}], "rateScaling": "SquareRoot"}
     training = Training.model_validate({"steps": 100, "gradientAccumulation": 2, "accumulation": fields})
     found = plan(training, points=100)

@@ -1,4 +1,4 @@
-"""Presets have the published sizes, and fields given beside them win."""
+"""Tests the sizes of model presets and their overrides."""
 
 import pytest
 
@@ -7,11 +7,11 @@ from ciuic_api.training.model import PRESETS, Model, Preset, ScoringFunc
 from ciuic_api.training.spec import Training
 
 
-def test_the_largest_has_its_published_size() -> None:
+def test_deepseek_v3_has_its_published_size() -> None:
     assert Model(preset=Preset.DEEPSEEK_V3).dimensions().parameters == pytest.approx(671e9, rel=0.001)
 
 
-def test_what_is_given_wins_and_the_rest_is_the_presets() -> None:
+def test_explicit_fields_override_the_preset() -> None:
     architecture = Model(
         preset=Preset.DEEPSEEK_V2_LITE, num_hidden_layers=4, scoring_func=ScoringFunc.SIGMOID
     ).architecture()
@@ -23,7 +23,7 @@ def test_what_is_given_wins_and_the_rest_is_the_presets() -> None:
     assert Model().architecture() == PRESETS[Preset.TINY]
 
 
-def test_checkpoints_fit_a_model_that_is_written_in_another_way() -> None:
+def test_equivalent_model_specs_have_the_same_compatibility_key() -> None:
     def of(**model: object) -> str:
         return build_compatibility_key(Training.model_validate({"steps": 1, "model": model}))
 

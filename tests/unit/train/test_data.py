@@ -1,4 +1,4 @@
-"""Tokens: the same files from the same text, samples found by arithmetic, broken files refused with a sentence."""
+"""Tests token shards, sample order, prefetching and errors for damaged datasets."""
 
 import zlib
 from collections.abc import Sequence
@@ -50,7 +50,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return found
 
 
-def test_the_same_text_gives_the_same_files(folder: Path, tmp_path: Path) -> None:
+def test_tokenization_is_deterministic(folder: Path, tmp_path: Path) -> None:
     make(tmp_path / "again")
     names = sorted(path.name for path in folder.iterdir())
     assert names == sorted(path.name for path in (tmp_path / "again").iterdir()) and len(names) > 4
@@ -58,8 +58,8 @@ def test_the_same_text_gives_the_same_files(folder: Path, tmp_path: Path) -> Non
         assert (folder / name).read_bytes() == (tmp_path / "again" / name).read_bytes(), name
 
 
-def test_the_shards_hold_the_text(folder: Path) -> None:
-    """Decoded, they are the documents, one of ten held out, each with an end token behind it."""
+def test_shards_decode_to_the_original_text(folder: Path) -> None:
+    """Every tenth document is held out, and each document is followed by an end token."""
     manifest = read_manifest(folder)
     tokenizer = Tokenizer.from_file(str(folder / TOKENIZER))
     documents = ["".join(LINES[start : start + 8]) for start in range(0, len(LINES), 8)]
@@ -73,10 +73,8 @@ def test_the_shards_hold_the_text(folder: Path) -> None:
         assert texts == [text for n, text in enumerate(documents) if (n % 10 == 9) == (split == Split.HELD_OUT)]
 
 
-def test_a_shard_that_the_agent_takes_away_at_that_moment_is_waited_for(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It was there for an earlier question, and comes again for this one."""
+def test_evicted_shard_is_awaited_again(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The agent can evict a shard between the existence check and the mapping."""
     for file in folder.iterdir():
         (tmp_path / f"0-{file.name}").symlink_to(file)
     opened, gone = sources._map_shard, [FileNotFoundError()]
@@ -96,7 +94,7 @@ def test_samples_follow_each_other_within_a_shard(folder: Path) -> None:
     manifest = read_manifest(folder)
     samples = TokenSplit([LocalFiles(folder)], Split.TRAIN, LENGTH)
     shards = [np.fromfile(folder / shard.file, "<u4") for shard in manifest.shards if shard.split == Split.TRAIN]
-    assert len(shards) > 2, "the test wants sample numbers that cross shards"
+    assert len(shards) > 2, "the samples must span several shards"
     expected = [shard[n * LENGTH : (n + 1) * LENGTH + 1] for shard in shards for n in range((len(shard) - 1) // LENGTH)]
     assert len(samples) == len(expected)
     for number, sample in enumerate(expected):
@@ -104,7 +102,7 @@ def test_samples_follow_each_other_within_a_shard(folder: Path) -> None:
 
 
 def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
-    """A folder may have more than a process may open."""
+    """A dataset can have more shards than the open file limit."""
     tokens = np.arange(64, dtype="<u4").tobytes()
     shards = tuple(
         Shard(file=f"{number}.bin", split=Split.TRAIN, tokens=64, crc32=zlib.crc32(tokens)) for number in range(100)
@@ -130,20 +128,20 @@ def test_the_order_does_not_depend_on_the_world_size(folder: Path, world_size: i
 
 
 @pytest.mark.parametrize("sizes", [(100,), (5,) * 20])
-def test_every_epoch_has_every_sample_in_another_order(sizes: tuple[int, ...]) -> None:
+def test_each_epoch_is_a_different_permutation(sizes: tuple[int, ...]) -> None:
     order = build_sample_order([sizes], 1, Mixture())
     epochs = [[order.sample(place) for place in range(first, first + 100)] for first in (0, 100)]
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(100)) and epochs[0] != epochs[1]
     assert [order.epoch(place) for place in (0, 99, 100)] == [0, 0, 1]
 
 
-def test_another_seed_is_another_order() -> None:
+def test_seed_changes_the_order() -> None:
     one, other = (build_sample_order([(100,)], seed, Mixture()) for seed in (1, 2))
     assert [one.sample(n) for n in range(9)] != [other.sample(n) for n in range(9)]
 
 
-def test_it_says_in_time_which_shards_come() -> None:
-    """So few at a time that a disk holds them, and the next ones before they are read."""
+def test_upcoming_shards_are_bounded_and_announced_early() -> None:
+    """The prefetched shards must fit on disk and be requested before they are read."""
     sizes = tuple(range(3, 3 + 3 * WINDOW_SHARDS))
     order = build_sample_order([sizes], 1, Mixture())
     shard_of = [shard for shard, size in enumerate(sizes) for _ in range(size)]
@@ -153,11 +151,11 @@ def test_it_says_in_time_which_shards_come() -> None:
         assert shard in ahead[:WINDOW_SHARDS] and len(ahead) <= 2 * WINDOW_SHARDS
         assert shard in before or not before
         before = ahead
-    assert order.upcoming_shards(0) != order.upcoming_shards(sum(sizes)), "another epoch has another order of shards"
+    assert order.upcoming_shards(0) != order.upcoming_shards(sum(sizes)), "each epoch has its own shard order"
 
 
 class Brought:
-    """Shards that are only there when they are expected, as those from S3. Each has one token value, its number."""
+    """Fakes S3 shards, which are readable only after a prefetch. Each shard is filled with its index."""
 
     name = "s3://data"
 
@@ -172,27 +170,27 @@ class Brought:
         self.expected: set[str] = set()
 
     def tokens(self, shard: Shard) -> Tokens:
-        assert shard.file in self.expected, "the rank would wait for ever"
+        assert shard.file in self.expected, "the rank would wait forever"
         return np.full(shard.tokens, int(shard.file), np.uint32)
 
-    def expect(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
         self.expected = {shard.file for shard in shards}
 
 
-@pytest.mark.parametrize("reads_on", [True, False])
-def test_nothing_is_read_that_was_not_asked_for(reads_on: bool) -> None:
-    """Also by a batch that reaches over a short window, and where a bad sample at the end of an epoch has a substitute."""
+@pytest.mark.parametrize("prefetch_next_window", [True, False])
+def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
+    """This includes batches that span a short window, and the replacement for an excluded sample at the end of an epoch."""
     files = Brought([3] * 2 * WINDOW_SHARDS + [1])
     samples = TokenSplit([files], Split.TRAIN, LENGTH)
-    order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=reads_on)
+    order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=prefetch_next_window)
     order = replace(order, excluded_samples=frozenset({order.sample(len(samples) - 1)}))
     for place in range(3 * len(samples)):
         read_batch(samples, order, place, 4)
         assert len(files.expected) <= 2 * WINDOW_SHARDS + 4
 
 
-def test_storage_that_takes_long_is_no_step_that_hangs(folder: Path, tmp_path: Path) -> None:
-    """A shard is read whole when it is first used, and later a page of it may come anew from a server that is away."""
+def test_shard_reads_are_reported_as_the_data_phase(folder: Path, tmp_path: Path) -> None:
+    """Any read can block on slow network storage, which must not look like a hung step."""
     progress.create(tmp_path / "record")
     writer = ProgressWriter(tmp_path / "record", attempt=1)
     seen: list[Phase] = []
@@ -210,29 +208,29 @@ def test_storage_that_takes_long_is_no_step_that_hangs(folder: Path, tmp_path: P
         assert set(seen) == {Phase.DATA} and writer.current.phase is phase
 
 
-def test_another_text_has_another_digest(folder: Path, tmp_path: Path) -> None:
+def test_digest_depends_on_the_text(folder: Path, tmp_path: Path) -> None:
     assert make(tmp_path / "other", "".join(LINES) + "and more\n").digest() != read_manifest(folder).digest()
 
 
-def test_altered_shards_are_refused(tmp_path: Path) -> None:
-    """A flipped byte when the shard is read, which may be long after the start; a missing one at once."""
+def test_modified_shards_are_rejected(tmp_path: Path) -> None:
+    """A changed byte is detected on first read, and a wrong size at startup."""
     folder = tmp_path / "tokens"
     first, second, *_ = make(folder).shards
     path = folder / first.file
     path.write_bytes(b"\x01" + path.read_bytes()[1:])
     files = LocalFiles(folder)
     assert len(files.tokens(second)) == second.tokens
-    with pytest.raises(ConfigurationError, match=rf"{first.file} is not what its manifest describes \(checksum"):
+    with pytest.raises(ConfigurationError, match=rf"{first.file} does not match its manifest \(checksum"):
         files.tokens(first)
     path.write_bytes(path.read_bytes()[:-1])
-    with pytest.raises(ConfigurationError, match=rf"{first.file} is not what its manifest describes \(\d+ bytes"):
+    with pytest.raises(ConfigurationError, match=rf"{first.file} does not match its manifest \(\d+ bytes"):
         LocalFiles(folder)
 
 
-def test_what_is_missing_is_named(folder: Path, tmp_path: Path) -> None:
+def test_missing_data_is_reported(folder: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"training.data.path: .*manifest.json cannot be read"):
         read_manifest(tmp_path)
-    with pytest.raises(ConfigurationError, match="lower sequenceLength or bring more text, or turn evaluation off"):
+    with pytest.raises(ConfigurationError, match="lower sequenceLength or add more text, or turn evaluation off"):
         TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000)
     assert TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000, required=False).sizes == ((),)
     (tmp_path / MANIFEST).write_text("{}")

@@ -1,4 +1,4 @@
-"""Each key of a DeepSpeed configuration: mapped to a field of training, passed through, or refused by name."""
+"""Tests that each DeepSpeed key is mapped to a training field, passed through or rejected by name."""
 
 from typing import Any
 
@@ -36,18 +36,18 @@ def test_without_the_block_nothing_changes() -> None:
     assert training.with_deepspeed_overrides() is training
 
 
-def test_what_is_passed_through() -> None:
+def test_passthrough_keys() -> None:
     assert DeepSpeed.model_validate(FP8_BLOCK).passthrough_config() == {
         "zero_optimization": {"stage": 3, "offload_param": {"device": "cpu", "pin_memory": False}}
     }
     zero = FP16_BLOCK["zero_optimization"]
     passed = DeepSpeed.model_validate(FP16_BLOCK).passthrough_config()
     assert passed == {"zero_optimization": zero, "steps_per_print": 2000, "wall_clock_breakdown": False}
-    assert isinstance(passed["zero_optimization"]["reduce_bucket_size"], int), "DeepSpeed wants whole numbers"
+    assert isinstance(passed["zero_optimization"]["reduce_bucket_size"], int), "DeepSpeed requires integers"
 
 
 @pytest.mark.parametrize("key", UNSUPPORTED_KEYS)
-def test_refused_keys_say_what_to_do_instead(key: str) -> None:
+def test_unsupported_keys_are_rejected_with_a_remedy(key: str) -> None:
     value: Any = {"train_batch_size": 32, "communication_data_type": "fp32"}.get(key, {"type": "x"})
     with pytest.raises(
         pydantic.ValidationError, match=f"training.deepspeed.{key} is not supported: .*(remove it|enable)"
@@ -56,13 +56,13 @@ def test_refused_keys_say_what_to_do_instead(key: str) -> None:
 
 
 @pytest.mark.parametrize("key", UNSUPPORTED_ZERO_KEYS)
-def test_so_do_those_of_zero(key: str) -> None:
+def test_unsupported_zero_keys_are_rejected_with_a_remedy(key: str) -> None:
     with pytest.raises(pydantic.ValidationError, match=rf"zero_optimization.{key} is not supported: .*remove it"):
         DeepSpeed.model_validate({"zero_optimization": {key: True}})
 
 
-def test_the_least_loss_scale_is_a_whole_number() -> None:
-    """DeepSpeed takes no other, and would say so in each rank."""
+def test_min_loss_scale_must_be_an_integer() -> None:
+    """Otherwise DeepSpeed would reject it only after the ranks have started."""
     assert DeepSpeed.model_validate({"fp16": {"min_loss_scale": 2.0}}).fp16 is not None
     with pytest.raises(pydantic.ValidationError, match="min_loss_scale"):
         DeepSpeed.model_validate({"fp16": {"min_loss_scale": 1.5}})
@@ -78,7 +78,7 @@ def test_the_least_loss_scale_is_a_whole_number() -> None:
         "datastates_ckpt",
     ],
 )
-def test_what_can_not_work_here_is_refused(key: str) -> None:
-    """DeepSpeed's sequence parallelism fails on latent attention; its engines for asynchronous checkpoints fail as they come."""
+def test_incompatible_features_are_rejected(key: str) -> None:
+    """DeepSpeed's sequence parallelism fails on latent attention, and its asynchronous checkpoint engines do not work."""
     with pytest.raises(pydantic.ValidationError, match=key):
         DeepSpeed.model_validate({key: 1})

@@ -1,4 +1,4 @@
-"""A DeepSpeed configuration out of a ConfigMap: as good as one in the job, and refused with the same sentences."""
+"""Tests that a DeepSpeed configuration from a ConfigMap is applied and validated like an inline one."""
 
 import json
 from pathlib import Path
@@ -24,7 +24,7 @@ def read(folder: Path, text: str | None) -> Training:
     return read_training(ENV, [str(folder / "training.json")], file)
 
 
-def test_it_is_as_good_as_one_in_the_job(tmp_path: Path) -> None:
+def test_config_map_is_applied_like_inline_configuration(tmp_path: Path) -> None:
     training = read(tmp_path, json.dumps(FP16_BLOCK | {"gradient_clipping": 0.5}))
     assert (training.precision, training.gradient_clipping) == (Precision.FP16, 0.5)
     assert read(tmp_path, json.dumps(FP8_BLOCK)).precision is Precision.FP8
@@ -33,9 +33,12 @@ def test_it_is_as_good_as_one_in_the_job(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
-        (None, "ds_config.json of ConfigMap mine is no configuration: "),
-        ("{", "ds_config.json of ConfigMap mine is no configuration: Invalid JSON"),
-        ('{"prescale_gradients": true}', "no configuration: prescale_gradients: Extra inputs are not permitted"),
+        (None, "ds_config.json of ConfigMap mine is not a valid DeepSpeed configuration: "),
+        ("{", "ds_config.json of ConfigMap mine is not a valid DeepSpeed configuration: Invalid JSON"),
+        (
+            '{"prescale_gradients": true}',
+            "not a valid DeepSpeed configuration: prescale_gradients: Extra inputs are not permitted",
+        ),
         (
             '{"optimizer": {"type": "Adam"}}',
             "training.deepspeed.optimizer is not supported: the trainer always uses AdamW",
@@ -55,7 +58,7 @@ def test_it_is_as_good_as_one_in_the_job(tmp_path: Path) -> None:
         ('{"fp16": {"enabled": true}, "bf16": {"enabled": true}}', "must not both be true"),
     ],
 )
-def test_what_is_wrong_with_it_is_told(tmp_path: Path, text: str | None, sentence: str) -> None:
+def test_invalid_configuration_is_reported(tmp_path: Path, text: str | None, sentence: str) -> None:
     with pytest.raises(ConfigurationError) as refused:
         read(tmp_path, text)
     assert sentence in str(refused.value)

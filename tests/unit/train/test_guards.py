@@ -1,4 +1,4 @@
-"""Which steps are not trusted, and what follows from them."""
+"""Tests the detection of bad steps and the response to them."""
 
 import math
 import random
@@ -37,17 +37,17 @@ FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
     [
         pytest.param(USUAL, 2.69, 63.0, "Good", id="just below six sigma"),
         pytest.param(USUAL, 2.71, 1.0, "LossSpike", id="just above"),
-        pytest.param(USUAL, 2.0, 65.0, "GradientSpike", id="the norm as well"),
-        pytest.param(USUAL, 0.1, 0.1, "Good", id="low is no spike"),
-        pytest.param(FLAT, 2.11, 1.0, "Good", id="where nothing varies, six percent are allowed"),
-        pytest.param(FLAT, 2.13, 1.0, "LossSpike", id="and not more"),
-        pytest.param(FLAT, 2.0, 4.4, "Good", id="a healthy gradient may be twice as large as the others"),
-        pytest.param(FLAT, 2.0, 4.6, "GradientSpike", id="but not five times"),
+        pytest.param(USUAL, 2.0, 65.0, "GradientSpike", id="gradient norm above the threshold"),
+        pytest.param(USUAL, 0.1, 0.1, "Good", id="low values are not spikes"),
+        pytest.param(FLAT, 2.11, 1.0, "Good", id="constant loss allows six percent"),
+        pytest.param(FLAT, 2.13, 1.0, "LossSpike", id="constant loss rejects more than six percent"),
+        pytest.param(FLAT, 2.0, 4.4, "Good", id="norm below 4.5 times the baseline"),
+        pytest.param(FLAT, 2.0, 4.6, "GradientSpike", id="norm above 4.5 times the baseline"),
         pytest.param(
             GuardState(losses=(2.0,) * 8, gradient_norms=(0.0,) * 8), 2.0, 1.0, "GradientSpike", id="a norm may be 0"
         ),
         pytest.param(
-            GuardState(losses=(2.0,) * 3, gradient_norms=(1.0,) * 3), 9.0, 9.0, "Good", id="too early to know"
+            GuardState(losses=(2.0,) * 3, gradient_norms=(1.0,) * 3), 9.0, 9.0, "Good", id="too little history"
         ),
         pytest.param(
             GuardState(losses=(2.0,) * 4, gradient_norms=(1.0,) * 4),
@@ -56,9 +56,9 @@ FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
             "LossSpike",
             id="half a window is enough",
         ),
-        pytest.param(GuardState(), math.nan, 1.0, "LossNotFinite", id="nan is never good"),
-        pytest.param(GuardState(), 2.0, math.inf, "GradientNotFinite", id="nor is inf"),
-        pytest.param(USUAL, math.inf, math.nan, "LossNotFinite", id="the loss is the cause of its gradient"),
+        pytest.param(GuardState(), math.nan, 1.0, "LossNotFinite", id="NaN loss"),
+        pytest.param(GuardState(), 2.0, math.inf, "GradientNotFinite", id="infinite norm"),
+        pytest.param(USUAL, math.inf, math.nan, "LossNotFinite", id="non-finite loss takes precedence"),
     ],
 )
 def test_verdict(state: GuardState, loss: float, norm: float, verdict: str) -> None:
@@ -69,8 +69,8 @@ def test_spikes_can_be_turned_off() -> None:
     assert classify_step(Guards(spike_sigma=0), USUAL, 100.0, 100.0) is Verdict.GOOD
 
 
-def test_noise_is_no_spike() -> None:
-    """What a healthy run looks like: a falling loss with noise, a norm with the skew that norms have."""
+def test_normal_noise_is_not_a_spike() -> None:
+    """A healthy run has a noisy, falling loss and log-normal gradient norms."""
     chance, config, state, bad = random.Random(1), Guards(), GuardState(), 0
     for step in range(1, 1501):
         loss, norm = 2 + 8 / (1 + step / 50) + chance.gauss(0, 0.05), chance.lognormvariate(0, 0.5)
@@ -80,7 +80,7 @@ def test_noise_is_no_spike() -> None:
     assert bad == 0 and len(state.losses) == 128
 
 
-def test_what_has_become_usual_is_no_spike_any_more() -> None:
+def test_baseline_adapts_to_a_lasting_change() -> None:
     state, verdicts = USUAL, []
     for step in range(8):
         verdicts.append(classify_step(CONFIG, state, 4.0, 1.0))
@@ -88,13 +88,13 @@ def test_what_has_become_usual_is_no_spike_any_more() -> None:
     assert verdicts[0] is Verdict.LOSS_SPIKE and set(verdicts[2:]) == {Verdict.GOOD}
 
 
-def test_an_overflow_of_fp16_leaves_no_trace() -> None:
-    """Least of all as the step that may have damaged the weights."""
+def test_fp16_overflow_leaves_the_state_unchanged() -> None:
+    """In particular, an overflow must not become the suspect step of a rollback."""
     assert update_guard_state(CONFIG, USUAL, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == USUAL
     assert not Verdict.OVERFLOW.bad and Verdict.LOSS_SPIKE.bad
 
 
-def test_what_is_not_finite_is_not_remembered() -> None:
+def test_non_finite_values_are_not_added_to_the_baseline() -> None:
     assert (
         update_guard_state(CONFIG, USUAL, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses == USUAL.losses
     )
@@ -102,7 +102,7 @@ def test_what_is_not_finite_is_not_remembered() -> None:
 
 
 def factors(bad_steps: set[int], last: int) -> dict[int, float]:
-    """The factor on the rate after each step at which it changed."""
+    """Return the learning rate factor at each step where it changed."""
     state, found = GuardState(), {}
     for step in range(1, last + 1):
         verdict = Verdict.GRADIENT_NOT_FINITE if step in bad_steps else Verdict.GOOD
@@ -115,10 +115,10 @@ def factors(bad_steps: set[int], last: int) -> dict[int, float]:
 @pytest.mark.parametrize(
     ("bad_steps", "changes"),
     [
-        pytest.param({10}, {}, id="one is skipped, no more"),
-        pytest.param({10, 10 + RECENT_STEPS}, {138: 0.5, 266: 1.0}, id="the second lowers the rate, which comes back"),
-        pytest.param({10, 11 + RECENT_STEPS}, {}, id="long ago is forgotten"),
-        pytest.param({10, 20, 30}, {20: 0.5, 30: 0.25, 158: 0.5, 286: 1.0}, id="in two steps up"),
+        pytest.param({10}, {}, id="one bad step keeps the rate"),
+        pytest.param({10, 10 + RECENT_STEPS}, {138: 0.5, 266: 1.0}, id="a second bad step lowers the rate temporarily"),
+        pytest.param({10, 11 + RECENT_STEPS}, {}, id="old bad steps expire"),
+        pytest.param({10, 20, 30}, {20: 0.5, 30: 0.25, 158: 0.5, 286: 1.0}, id="recovers in two stages"),
         pytest.param({10, 20, 30, 40, 50}, {20: 0.5, 30: 0.25, 40: 0.125, 178: 0.25, 306: 0.5, 434: 1.0}, id="lowest"),
     ],
 )
@@ -136,9 +136,7 @@ def test_repeated_bad_steps_lower_the_rate(bad_steps: set[int], changes: dict[in
         (["LossNotFinite"] * 3, {5: 0}, 0),
     ],
 )
-def test_what_comes_again_and_again_speaks_of_damaged_weights(
-    verdicts: list[str], bad_samples: dict[int, int], in_a_row: int
-) -> None:
+def test_consecutive_bad_steps_are_counted(verdicts: list[str], bad_samples: dict[int, int], in_a_row: int) -> None:
     state = GuardState()
     for step, verdict in enumerate(verdicts):
         state = update_guard_state(
@@ -157,27 +155,27 @@ def test_bad_samples_are_remembered_and_do_not_lower_the_rate() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ranks", "found"),
+    ("ranks", "expected"),
     [
-        pytest.param([{1}, {1}, {1}], (1, 3), id="always the same"),
-        pytest.param([{1}, {1}, {0}], (0, 1), id="then another"),
+        pytest.param([{1}, {1}, {1}], (1, 3), id="same rank"),
+        pytest.param([{1}, {1}, {0}], (0, 1), id="different rank"),
         pytest.param([{1}, set(), {1}], (1, 1), id="a good step in between"),
-        pytest.param([{1}, {0, 1}], (None, 0), id="two at once"),
+        pytest.param([{1}, {0, 1}], (None, 0), id="two ranks"),
     ],
 )
-def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], found: tuple[int | None, int]) -> None:
+def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], expected: tuple[int | None, int]) -> None:
     state = GuardState()
     for step, bad in enumerate(ranks):
         verdict = Verdict.LOSS_NOT_FINITE if bad else Verdict.GOOD
         state = update_guard_state(CONFIG, state, step, 0, verdict, 2.0, 1.0, {10 * step + rank: rank for rank in bad})
-    assert (state.bad_rank, state.bad_rank_steps) == found
+    assert (state.bad_rank, state.bad_rank_steps) == expected
 
 
 @pytest.mark.parametrize(
     ("finite", "rows"),
     [([1, 1, 0, 1], [2]), ([0, 1], [0]), ([0, 0, 1], []), ([0], []), ([1, 1], [])],
 )
-def test_most_of_them_bad_is_the_model(finite: list[int], rows: list[int]) -> None:
+def test_samples_are_not_blamed_if_most_micro_batches_are_bad(finite: list[int], rows: list[int]) -> None:
     assert find_bad_micro_batches([bool(flag) for flag in finite]) == rows
 
 
@@ -188,7 +186,7 @@ def test_the_state_survives_the_checkpoint() -> None:
     assert msgspec.json.decode(msgspec.json.encode(state), type=GuardState) == state
 
 
-def test_a_blacklisted_sample_never_comes_again() -> None:
+def test_excluded_samples_are_never_drawn() -> None:
     plain = build_sample_order([(20, 30)], 1, Mixture())
     bad = {plain.sample(place) for place in (3, 4, 20)}
     order = replace(plain, excluded_samples=frozenset(bad))
@@ -196,14 +194,16 @@ def test_a_blacklisted_sample_never_comes_again() -> None:
         places = range(50 * epoch, 50 * epoch + 50)
         drawn = [order.sample(place) for place in places]
         assert not bad & {*drawn} and len({*drawn}) == 47
-        assert all(order.sample(n) == plain.sample(n) for n in places if plain.sample(n) not in bad), "others stay"
+        assert all(order.sample(n) == plain.sample(n) for n in places if plain.sample(n) not in bad), (
+            "other samples are unchanged"
+        )
 
 
-def test_without_any_good_sample_it_still_ends() -> None:
+def test_sampling_terminates_if_all_samples_are_excluded() -> None:
     assert replace(build_sample_order([(2,)], 1, Mixture()), excluded_samples=frozenset({0, 1})).sample(0) in (0, 1)
 
 
-def test_the_step_before_the_bad_ones_is_suspect() -> None:
+def test_rollback_targets_the_step_before_the_bad_ones() -> None:
     state = GuardState()
     for step, verdict in enumerate(("Good", "Good", "LossNotFinite", "LossNotFinite", "LossNotFinite"), 1):
         state = update_guard_state(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
@@ -211,12 +211,12 @@ def test_the_step_before_the_bad_ones_is_suspect() -> None:
     asked = build_rollback(state.suspect_step, 80, "why")
     assert (asked.to_step, asked.skip) == (1, Skip(first=16, end=80, rate_factor=0.5))
     assert build_rollback(state.suspect_step, 80, "why", restored=1).to_step == 0, (
-        "what did not help is not restored again"
+        "a repeated rollback goes further back"
     )
 
 
-def test_a_model_that_is_well_trains_on_as_before_the_bad_steps() -> None:
-    """The samples that tell are of a step before the suspect one, whose update has learned its own."""
+def test_data_change_restores_the_previous_learning_rate() -> None:
+    """The check uses the step before the suspect one, because the suspect update was fitted to its own samples."""
     state = GuardState(lr_factor=0.5, lr_changed_at_step=0)
     for step, verdict in enumerate(("Good", "Good", "Good", "LossSpike", "LossSpike", "LossSpike"), 1):
         loss = 2.0 if verdict == "Good" else 4.0
@@ -232,10 +232,10 @@ def test_a_model_that_is_well_trains_on_as_before_the_bad_steps() -> None:
     assert (well.lr_factor, well.last_bad_step, well.losses, well.consecutive_bad_steps) == (0.5, None, (), 0)
 
 
-def test_what_is_left_out_is_passed_and_then_forgotten() -> None:
+def test_skipped_ranges_are_passed_and_dropped() -> None:
     state = apply_rollbacks(GuardState(lr_factor=0.5), (Skip(first=20, end=40, rate_factor=0.5),), step=9)
     assert (state.lr_factor, state.lr_changed_at_step) == (0.25, 9)
     assert advance_past_skips(state, 0, 16) == (state, 0)
     later, place = advance_past_skips(state, 16, 16)
-    assert (place, later.skipped_samples) == (40, ()), "a step begins behind it that would reach into it"
+    assert (place, later.skipped_samples) == (40, ()), "an overlapping batch starts after the range"
     assert apply_rollbacks(state, (), step=12) == state

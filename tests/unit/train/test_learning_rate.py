@@ -1,4 +1,4 @@
-"""The learning rate at the places where it could be wrong: curves, warm-ups, groups, and the controller."""
+"""Tests learning rate schedules, warm-up, layer groups and reduce-on-plateau."""
 
 import math
 from typing import Any
@@ -25,19 +25,19 @@ def config(**fields: Any) -> LearningRate:
 @pytest.mark.parametrize(
     ("schedule", "step", "rate"),
     [
-        pytest.param("Cosine", 1, 0.1, id="the first step already moves"),
+        pytest.param("Cosine", 1, 0.1, id="the first step has a nonzero rate"),
         pytest.param("Cosine", 10, 1.0, id="the peak ends the warm-up"),
         pytest.param("Cosine", 35, (1 + math.cos(math.pi / 4)) / 2, id="cosine, a quarter"),
         pytest.param("Cosine", 60, 0.5, id="cosine, half way between peak and end"),
         pytest.param("Cosine", 100, 0.1, id="cosine, already at its lowest"),
         pytest.param("Cosine", 110, 0.1, id="cosine, the last step"),
-        pytest.param("QuarterCosine", 5, 0.5, id="annealing warms up alike"),
-        pytest.param("QuarterCosine", 60, math.cos(math.pi / 4), id="annealing, half way"),
-        pytest.param("QuarterCosine", 110, 0.1, id="annealing, the last step"),
-        pytest.param("RisingCosine", 5, 0.1, id="as published, before it begins"),
-        pytest.param("RisingCosine", 60, math.cos(math.pi / 4), id="as published, half way"),
-        pytest.param("RisingCosine", 109, math.cos(math.pi * 0.01 / 2), id="as published, it rises"),
-        pytest.param("RisingCosine", 110, 1.0, id="as published, the peak ends it"),
+        pytest.param("QuarterCosine", 5, 0.5, id="quarter cosine, warm-up"),
+        pytest.param("QuarterCosine", 60, math.cos(math.pi / 4), id="quarter cosine, half way"),
+        pytest.param("QuarterCosine", 110, 0.1, id="quarter cosine, the last step"),
+        pytest.param("RisingCosine", 5, 0.1, id="rising cosine, start"),
+        pytest.param("RisingCosine", 60, math.cos(math.pi / 4), id="rising cosine, half way"),
+        pytest.param("RisingCosine", 109, math.cos(math.pi * 0.01 / 2), id="rising cosine, near the end"),
+        pytest.param("RisingCosine", 110, 1.0, id="rising cosine, the last step"),
     ],
 )
 def test_rate(schedule: str, step: int, rate: float) -> None:
@@ -45,7 +45,7 @@ def test_rate(schedule: str, step: int, rate: float) -> None:
 
 
 @pytest.mark.parametrize("schedule", ["Cosine", "QuarterCosine"])
-def test_it_rises_then_falls(schedule: str) -> None:
+def test_rate_rises_then_falls(schedule: str) -> None:
     rates = [compute_learning_rate(config(schedule=schedule), step, STEPS, warmup=10) for step in range(1, 111)]
     assert rates[:10] == sorted(rates[:10]) and rates[9:] == sorted(rates[9:], reverse=True)
 
@@ -73,13 +73,13 @@ def test_layers_warm_up_one_after_the_other() -> None:
     assert {compute_learning_rate(chosen, STEPS, STEPS, warmup) for warmup in warmups} == {0.1}
 
 
-def test_a_uniform_warmup_has_one_band() -> None:
+def test_uniform_warmup_has_one_layer_group() -> None:
     assert group_layers(config(), 61) == (LayerGroup(1, 61),)
     assert compute_warmup_steps(config(), LayerGroup(1, 61), 61) == 10
 
 
 @pytest.mark.parametrize("layers", [1, 3, 16, 17, 61, 512])
-def test_bands_hold_every_layer_once_and_make_32_groups_at_most(layers: int) -> None:
+def test_layer_groups_cover_all_layers_with_at_most_32_parameter_groups(layers: int) -> None:
     found = group_layers(config(warmup="LayerWise"), layers)
     assert [layer for band in found for layer in range(band.first, band.last + 1)] == list(range(1, layers + 1))
     assert 2 * len(found) <= 32
@@ -95,17 +95,17 @@ ADAPTIVE = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floo
     ("windows", "factor"),
     [
         pytest.param([4.0], 1.0, id="nothing to compare with"),
-        pytest.param([4.0, 3.9], 1.0, id="one flat window may be chance"),
-        pytest.param([4.0, 3.9, 3.8], 0.5, id="two in a row are not"),
+        pytest.param([4.0, 3.9], 1.0, id="one flat window"),
+        pytest.param([4.0, 3.9, 3.8], 0.5, id="two consecutive flat windows"),
         pytest.param([4.0, 3.9, 3.0, 2.9], 1.0, id="not in a row"),
-        pytest.param([4.0, 3.0, 2.5, 2.0], 1.0, id="it falls"),
+        pytest.param([4.0, 3.0, 2.5, 2.0], 1.0, id="falling loss"),
         pytest.param([4.0, 3.6], 1.0, id="exactly enough"),
-        pytest.param([4.0, 4.1, 4.2, 4.3], 0.5, id="rising is not falling, and the count begins anew"),
+        pytest.param([4.0, 4.1, 4.2, 4.3], 0.5, id="rising loss counts as a plateau"),
         pytest.param([4.0, 4.0, 4.0, 4.0, 4.0], 0.25, id="twice"),
         pytest.param([4.0] * 20, 0.2, id="not below the floor"),
     ],
 )
-def test_annealing(windows: list[float], factor: float) -> None:
+def test_reduce_on_plateau(windows: list[float], factor: float) -> None:
     state = PlateauState()
     for mean in windows:
         for loss in (mean - 0.01, mean + 0.01):
@@ -113,7 +113,7 @@ def test_annealing(windows: list[float], factor: float) -> None:
     assert state.factor == pytest.approx(factor)
 
 
-def test_annealing_decides_at_the_end_of_a_window_only() -> None:
+def test_rate_changes_only_at_the_end_of_a_window() -> None:
     state = PlateauState()
     for _ in range(5):
         state = observe_loss(ADAPTIVE, state, 4.0)
@@ -121,8 +121,8 @@ def test_annealing_decides_at_the_end_of_a_window_only() -> None:
     assert observe_loss(ADAPTIVE, state, 4.0).factor == 0.5
 
 
-def test_the_loss_on_other_data_is_compared_with_none_before() -> None:
-    """It may be higher, and fall as well as before: a rate that was lowered for it would never rise again."""
+def test_loss_history_is_reset_after_a_data_change() -> None:
+    """New data may have a higher loss, which must not lower the learning rate permanently."""
     window = [3.0] * ADAPTIVE.window_steps
     state = PlateauState()
     for loss in window:
@@ -134,5 +134,5 @@ def test_the_loss_on_other_data_is_compared_with_none_before() -> None:
     assert state.factor == 1.0
 
 
-def test_without_the_setting_nothing_is_remembered() -> None:
+def test_disabled_reduce_on_plateau_keeps_no_state() -> None:
     assert observe_loss(None, PlateauState(), 4.0) == PlateauState()

@@ -1,4 +1,4 @@
-"""What the load of the devices does to the accumulation."""
+"""Tests how the GPU load changes gradient accumulation."""
 
 from typing import Any
 
@@ -22,16 +22,16 @@ DYNAMIC = Accumulation.model_validate(
 @pytest.mark.parametrize(
     ("loads", "counts"),
     [
-        pytest.param([IDLE] * 3, [4, 4, 8], id="three on end"),
-        pytest.param([IDLE, IDLE, BUSY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="not with a busy one between"),
-        pytest.param([FULL] * 6, [4] * 6, id="not without memory to spare"),
+        pytest.param([IDLE] * 3, [4, 4, 8], id="three consecutive idle readings"),
+        pytest.param([IDLE, IDLE, BUSY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="a busy reading resets the idle count"),
+        pytest.param([FULL] * 6, [4] * 6, id="no increase without free memory"),
         pytest.param([IDLE] * 12, [4] * 2 + [8] * 3 + [16] * 7, id="up to fourfold"),
         pytest.param([SHORT, BUSY, SHORT, SHORT, SHORT], [4] * 5, id="never below gradientAccumulation"),
         pytest.param([IDLE] * 6 + [SHORT] * 3, [4, 4, 8, 8, 8, 16, 8, 4, 4], id="low memory undoes increases"),
         pytest.param([IDLE, IDLE, SHORT, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
     ],
 )
-def test_the_load_decides(loads: list[GpuLoad], counts: list[int]) -> None:
+def test_accumulation_follows_the_load(loads: list[GpuLoad], counts: list[int]) -> None:
     state, found = AccumulationState(), []
     for load in loads:
         state = update_accumulation(state, load)
@@ -39,13 +39,13 @@ def test_the_load_decides(loads: list[GpuLoad], counts: list[int]) -> None:
     assert found == counts
 
 
-def test_what_is_changed_while_the_job_is_suspended_holds() -> None:
+def test_spec_changes_apply_after_resume() -> None:
     assert compute_micro_steps(8, DYNAMIC, 9, load_factor=2.0) == 16, "another gradientAccumulation"
     assert compute_micro_steps(8, Accumulation(), 9, load_factor=2.0) == 8, "another mode"
 
 
 @pytest.mark.parametrize(
-    ("answer", "found"),
+    ("answer", "expected"),
     [
         ({"data": {"resultType": "scalar", "result": [1.5, "40"]}}, [40.0]),
         ({"data": {"resultType": "vector", "result": [{"metric": {}, "value": [1.5, "40"]}]}}, [40.0]),
@@ -53,5 +53,5 @@ def test_what_is_changed_while_the_job_is_suspended_holds() -> None:
         ({"status": "ok"}, []),
     ],
 )
-def test_an_answer_without_numbers_has_none(answer: Any, found: list[float]) -> None:
-    assert parse_query_values(answer) == found
+def test_parse_query_values(answer: Any, expected: list[float]) -> None:
+    assert parse_query_values(answer) == expected

@@ -1,4 +1,4 @@
-"""What a rank needs, and what is said when it does not fit. (Against what a model allocates: tests/component/train.)"""
+"""Tests the per-rank memory estimate and its error messages. Component tests compare it with real allocations."""
 
 import re
 from typing import Any
@@ -22,7 +22,7 @@ def training(**fields: Any) -> Training:
 
 
 def room(device: int, host: int = 1000) -> MemoryBudget:
-    """In GiB."""
+    """Build a memory budget from sizes in GiB."""
     return MemoryBudget(host=host * GIB, device=device * GIB)
 
 
@@ -33,7 +33,7 @@ def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
 
 
 def test_long_samples_need_a_mask_for_their_documents() -> None:
-    """A quarter of the samples, each four times as long, are as many tokens."""
+    """Both cases have the same number of tokens, so only the mask differs."""
     short, long = (
         estimate_memory(training(microBatchSize=samples, sequenceLength=length), 8, cpu=False)
         for samples, length in ((4, 8192), (1, 32768))
@@ -41,7 +41,7 @@ def test_long_samples_need_a_mask_for_their_documents() -> None:
     assert long.device - short.device == 3 * (32768**2 - 4 * 8192**2)
 
 
-def test_the_rank_with_the_most_samples_counts() -> None:
+def test_estimate_uses_the_largest_rank_batch() -> None:
     even, uneven = (
         estimate_memory(training(microBatchSize=samples, **weights), 2, cpu=False)
         for samples, weights in ((6, {}), (4, {"rankWeights": [3, 1]}))
@@ -49,7 +49,7 @@ def test_the_rank_with_the_most_samples_counts() -> None:
     assert even == uneven
 
 
-def test_offload_moves_it_to_the_host() -> None:
+def test_offload_moves_optimizer_state_to_the_host() -> None:
     here, host, disk = (
         estimate_memory(
             training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": device}}}), 8, cpu=False
@@ -74,12 +74,12 @@ def test_below_stage_3_each_rank_has_all_weights() -> None:
 def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> None:
     v3 = {"model": {"preset": "DeepSeek-V3"}, "microBatchSize": 1}
     whole, shared = (estimate_memory(training(expertParallel=size, **v3), 512, cpu=False) for size in (1, 8))
-    experts = 2 * 2 * 256 * 3 * 7168 * 2048  # their gradients as well
+    experts = 2 * 2 * 256 * 3 * 7168 * 2048  # Includes their gradients.
     assert whole.gathered - shared.gathered == experts * 7 // 8
     assert whole.optimizer == shared.optimizer
 
 
-def test_what_would_fit_is_named() -> None:
+def test_error_suggests_settings_that_fit() -> None:
     assert find_memory_error(training(), 64, room(80)) is None
     sentence = find_memory_error(training(), 8, room(40)) or ""
     assert "but each rank has only 40.00 GiB of device memory; it would fit with " in sentence
@@ -87,7 +87,7 @@ def test_what_would_fit_is_named() -> None:
     assert "more ranks with more memory" in (find_memory_error(training(), 2, room(1)) or "")
 
 
-def test_what_is_offloaded_must_fit_into_the_host() -> None:
+def test_offloaded_state_must_fit_in_host_memory() -> None:
     """15.7 billion parameters on 8 ranks: 36.6 GiB of each rank are offloaded."""
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
     assert find_memory_error(offloads, 8, room(40, host=37)) is None
@@ -101,12 +101,12 @@ def test_what_is_offloaded_must_fit_into_the_host() -> None:
     assert ", but each rank has only 20.00 GiB of device memory and 36.00 GiB of host memory; " in both
 
 
-def test_offload_is_proposed_only_where_the_host_has_room() -> None:
+def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
     assert "{device: cpu}" in (find_memory_error(training(), 8, room(40, host=37)) or "")
     assert "{device: cpu}" not in (find_memory_error(training(), 8, room(40, host=36)) or "")
 
 
-def test_on_a_cpu_all_of_it_is_in_one_memory() -> None:
+def test_cpu_training_uses_only_host_memory() -> None:
     whole = estimate_memory(training(), 8, cpu=True)
     assert find_memory_error(training(), 8, MemoryBudget(host=whole.device)) is None
     sentence = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
@@ -116,22 +116,22 @@ def test_on_a_cpu_all_of_it_is_in_one_memory() -> None:
     )
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
     assert find_memory_error(offloads, 8, MemoryBudget(host=whole.device)) is not None, (
-        "nothing is gained, and gradients are there twice"
+        "offload on a CPU only duplicates the gradients"
     )
 
 
-def test_shorter_samples_are_named_where_one_is_too_much() -> None:
+def test_error_suggests_a_shorter_sequence_length() -> None:
     sentence = find_memory_error(training(sequenceLength=131072), 64, room(40)) or ""
     assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in sentence
 
 
-@pytest.mark.parametrize(("gibibytes", "at_once"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
-def test_auto_divides_the_samples_of_a_step_by_memory(gibibytes: int, at_once: int) -> None:
+@pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
+def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
     asked = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
     found = resolve_auto_sizes(asked, 16, room(gibibytes), longest=10**6)
-    assert found.micro_batch_size == at_once
-    assert (found.gradient_accumulation, found.eval.batches) == (24 // at_once, 3 * 24 // at_once)
-    assert resolve_auto_sizes(found, 16, room(1), longest=10**6) is found, "a number is left alone"
+    assert found.micro_batch_size == batch_size
+    assert (found.gradient_accumulation, found.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
+    assert resolve_auto_sizes(found, 16, room(1), longest=10**6) is found, "explicit sizes are unchanged"
 
 
 LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_hidden_layers": 32}
@@ -150,13 +150,15 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
         ({"config": LLAMA, "parameters": 7 * 10**9}, 10**6, 80, 4096),
     ],
 )
-def test_auto_takes_the_longest_samples(model: dict[str, Any], longest: int, gibibytes: int, length: int) -> None:
+def test_auto_sequence_length_is_the_longest_that_fits(
+    model: dict[str, Any], longest: int, gibibytes: int, length: int
+) -> None:
     asked = training(model=model, sequenceLength="auto", microBatchSize="auto", gradientAccumulation=8)
     found = resolve_auto_sizes(asked, 16, room(gibibytes), longest)
     assert found.sequence_length == length
 
 
-def test_large_mixtures_need_expert_parallelism() -> None:
+def test_large_moe_models_need_expert_parallelism() -> None:
     sentence = find_model_size_error(training(model={"preset": "DeepSeek-V3"}), 512) or ""
     assert sentence.startswith(
         "training.model has 671 billion parameters: above 30 billion, it needs expert parallelism"

@@ -1,4 +1,4 @@
-"""Stacks can be read where only a process's ancestors may, unless it says otherwise."""
+"""Tests that ranks allow stack dumps on kernels that restrict ptrace to a process's ancestors."""
 
 import ctypes
 import os
@@ -9,8 +9,8 @@ import pytest
 from ciuic_trainer.system import ptrace
 
 
-def test_a_rank_and_its_workers_may_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The numbers are of linux/prctl.h; kernels without Yama refuse the call."""
+def test_rank_and_forked_workers_allow_tracing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The constants come from linux/prctl.h. Kernels without Yama reject the call."""
     asked: list[tuple[int, int]] = []
 
     class Library:

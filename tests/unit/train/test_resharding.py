@@ -1,4 +1,4 @@
-"""What a rank of another world size gets of a checkpoint: its own part of everything, and nothing of the padding."""
+"""Tests resharding a checkpoint to a different world size."""
 
 import itertools
 
@@ -25,7 +25,7 @@ def resharded(saved: list[bytes], rank: int, world_size: int) -> Shard:
 
 
 @pytest.mark.parametrize(("before", "after"), [*itertools.product(SIZES, SIZES)])
-def test_it_is_what_that_rank_would_have_written(before: int, after: int) -> None:
+def test_resharded_shard_equals_a_natively_written_one(before: int, after: int) -> None:
     saved = [shard(CHECKPOINT, rank, before) for rank in range(before)]
     totals = dict.fromkeys(PARTITIONED, 0)
     for rank in range(after):
@@ -43,7 +43,7 @@ def test_it_is_what_that_rank_would_have_written(before: int, after: int) -> Non
     assert totals == {kind: sum(10 ** (r + 3) + n for r in range(before)) for n, kind in enumerate(PARTITIONED)}
 
 
-def test_nothing_is_read_that_is_of_no_use() -> None:
+def test_only_required_ranges_are_read() -> None:
     saved = [shard(CHECKPOINT, rank, 4) for rank in range(4)]
     found = parse_header(memoryview(saved[0]))
     assert found is not None

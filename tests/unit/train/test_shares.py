@@ -1,4 +1,4 @@
-"""Samples of a micro-step among ranks that are not alike: all of them, none without, in proportion."""
+"""Tests the weighted split of a micro-step's samples among ranks."""
 
 import pytest
 
@@ -19,11 +19,11 @@ from ciuic_api.training.memory_estimate import split_samples
         (200, (9, 1), (180, 20)),
     ],
 )
-def test_shares(total: int, weights: tuple[int, ...], expected: tuple[int, ...]) -> None:
+def test_split_is_proportional(total: int, weights: tuple[int, ...], expected: tuple[int, ...]) -> None:
     assert split_samples(total, weights) == expected
 
 
-def test_nothing_is_lost() -> None:
+def test_split_keeps_the_total_and_gives_every_rank_a_sample() -> None:
     for total in range(5, 60):
         for weights in ((1, 2, 3, 4, 5), (7, 7, 7, 1, 1), (1, 1, 1, 1, 1)):
             found = split_samples(total, weights)

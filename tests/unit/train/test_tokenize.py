@@ -1,4 +1,4 @@
-"""`ciuic-tokenize`: JSON lines, a tokenizer that is given, and a sentence for what can not be read."""
+"""Tests `ciuic-tokenize` with JSON lines, existing tokenizers and invalid input."""
 
 import json
 import pydoc_data.topics
@@ -39,7 +39,7 @@ def test_each_line_of_json_is_a_document(tmp_path: Path, name: str, mark: str) -
     assert decoded(tmp_path / "out", manifest, Split.TRAIN) == [t for n, t in enumerate(TEXTS) if n % 4 != 3]
 
 
-def test_a_tokenizer_that_is_given_is_used(tmp_path: Path) -> None:
+def test_existing_tokenizer_is_used(tmp_path: Path) -> None:
     tokenize([lines_file(tmp_path / "a.jsonl")], tmp_path / "first", OPTIONS)
     given = tmp_path / "first" / TOKENIZER
     other = tmp_path / "b.txt"
@@ -49,7 +49,7 @@ def test_a_tokenizer_that_is_given_is_used(tmp_path: Path) -> None:
     assert decoded(tmp_path / "second", manifest, Split.HELD_OUT) == ["quite other words\n"] * 2
 
 
-def test_a_text_that_names_the_end_token_is_one_document(tmp_path: Path) -> None:
+def test_literal_end_token_does_not_split_a_document(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     texts = [f"models end with {OPTIONS.end_token}, as number {number} does" for number in range(8)]
     file.write_text("\n".join(json.dumps({"text": text}) for text in texts))
@@ -57,8 +57,8 @@ def test_a_text_that_names_the_end_token_is_one_document(tmp_path: Path) -> None
     assert decoded(tmp_path / "out", manifest, Split.HELD_OUT) == texts[3::4]
 
 
-def test_also_where_the_vocabulary_has_it_as_a_piece_of_text(tmp_path: Path) -> None:
-    """As Unigram's. `</s>` also ends a struck-out text in HTML."""
+def test_literal_end_token_does_not_split_a_document_with_unigram(tmp_path: Path) -> None:
+    """A Unigram vocabulary also has `</s>` as ordinary text, and HTML uses it as a closing tag."""
     letters = [(letter, -5.0) for letter in "abc <>/s"]
     tokenizer = Tokenizer(models.Unigram([("?", -9.0), ("</s>", -1.0), *letters], unk_id=0))
     tokenizer.add_special_tokens(["</s>"])
@@ -72,7 +72,7 @@ def test_also_where_the_vocabulary_has_it_as_a_piece_of_text(tmp_path: Path) -> 
     assert (tokens == manifest.end_token).sum() == len(texts)
 
 
-def test_the_smallest_vocabulary_is_that_of_bytes(tmp_path: Path) -> None:
+def test_smallest_vocabulary_is_byte_level(tmp_path: Path) -> None:
     text = "Ä 字\n"
     (tmp_path / "a.txt").write_text(text * 8)
     manifest = tokenize([tmp_path / "a.txt"], tmp_path / "out", replace(OPTIONS, vocabulary=257))
@@ -81,8 +81,8 @@ def test_the_smallest_vocabulary_is_that_of_bytes(tmp_path: Path) -> None:
     assert decoded(tmp_path / "out", manifest, Split.HELD_OUT) == [text] * 2
 
 
-def test_a_given_tokenizer_neither_cuts_nor_pads(tmp_path: Path) -> None:
-    """Many that are published for models do."""
+def test_truncation_and_padding_are_disabled(tmp_path: Path) -> None:
+    """Many published tokenizers enable them."""
     text = lines_file(tmp_path / "a.jsonl")
     whole = tokenize([text], tmp_path / "whole", OPTIONS)
     cutting = Tokenizer.from_file(str(tmp_path / "whole" / TOKENIZER))
@@ -95,7 +95,7 @@ def test_a_given_tokenizer_neither_cuts_nor_pads(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 def test_a_published_tokenizer(tmp_path: Path) -> None:
-    """GPT-2's, from Hugging Face, which the other tests do without. The numbers are those that it is known for."""
+    """This downloads the GPT-2 tokenizer from Hugging Face and checks its well-known token IDs."""
     given = Path(hf_hub_download("openai-community/gpt2", TOKENIZER))
     texts = ["Hello world", "字 Ä 🙂\r\n\t x", "  two  spaces ", "do n't , this .", *pydoc_data.topics.topics.values()]
     file = tmp_path / "a.jsonl"
@@ -121,7 +121,7 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("nowhere.txt", None, "nowhere.txt cannot be read: No such file or directory"),
     ],
 )
-def test_what_can_not_be_read_is_named(tmp_path: Path, name: str, content: str | bytes | None, sentence: str) -> None:
+def test_invalid_input_is_reported(tmp_path: Path, name: str, content: str | bytes | None, sentence: str) -> None:
     if content is not None:
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(ConfigurationError) as refusal:
@@ -130,7 +130,7 @@ def test_what_can_not_be_read_is_named(tmp_path: Path, name: str, content: str |
     assert not (tmp_path / "out" / MANIFEST).exists()
 
 
-def test_a_tokenizer_without_the_end_token_is_refused(tmp_path: Path) -> None:
+def test_tokenizer_without_the_end_token_is_rejected(tmp_path: Path) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     tokenize([text], tmp_path / "first", OPTIONS)
     options = replace(OPTIONS, tokenizer=tmp_path / "first" / TOKENIZER, end_token="</s>")
@@ -138,7 +138,7 @@ def test_a_tokenizer_without_the_end_token_is_refused(tmp_path: Path) -> None:
         tokenize([text], tmp_path / "out", options)
 
 
-def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     main([str(text), str(tmp_path / "out"), "--vocabulary", "300", "--held-out-every", "4"])
     said = capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""What curves are made of; files of a library that is not there are refused with the way to get it."""
+"""Tests experiment trackers, log file rotation and the TensorBoard event format."""
 
 import io
 import resource
@@ -20,7 +20,7 @@ from ciuic_trainer.train.metrics.tensorboard import EventFile, crc32c
 from ciuic_trainer.train.metrics.trackers import extract_metrics, open_trackers
 
 
-def test_only_numbers_make_curves() -> None:
+def test_only_finite_numbers_become_metrics() -> None:
     record = {
         "step": 3,
         "loss": 2.5,
@@ -34,13 +34,13 @@ def test_only_numbers_make_curves() -> None:
     assert extract_metrics("checkpoint", {"step": 3, "milliseconds": 860}) == {"checkpoint/milliseconds": 860}
 
 
-def test_a_missing_library_is_named(tmp_path: Path) -> None:
+def test_missing_library_is_reported(tmp_path: Path) -> None:
     assert open_trackers((TrackerKind.JSON_LINES,), tmp_path, "team/tiny", 1) == []
     with pytest.raises(ConfigurationError, match="needs the Python package wandb"):
         open_trackers((TrackerKind.WANDB,), tmp_path, "team/tiny", 1)
 
 
-def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_errors_do_not_stop_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     errors = [ValueError("whatever a library raises")]
 
     def fail(*_: object) -> None:
@@ -52,14 +52,14 @@ def test_files_that_can_not_be_written_do_not_end_the_training(tmp_path: Path, m
     log = Log(env, {}, out := io.StringIO(), (TrackerKind.JSON_LINES, TrackerKind.TENSORBOARD))
     for step in (1, 2):
         log.record("step", step=step, loss=2.5)
-    assert [line.partition(", training goes on: ")[0] for line in out.getvalue().splitlines()] == [
-        "no more files for EventFile",
-        f"{tmp_path}/rank-00000.jsonl lacks lines",
+    assert [line.partition(", training continues: ")[0] for line in out.getvalue().splitlines()] == [
+        "disabled the EventFile tracker after an error",
+        f"cannot write to {tmp_path}/rank-00000.jsonl",
     ]
 
 
-def test_a_disk_that_has_room_again_gets_all_that_follows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing of the line for which there was none: a torn one would end the file for who reads it."""
+def test_writes_resume_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The failed record must be removed completely, because readers stop at a partial record."""
     monkeypatch.setattr(rotating_file, "PART_BYTES", 6)
     lines = RotatingFile(tmp_path, lambda number: f"{number}", b"<")
     lines.write(b"one\n")
@@ -78,7 +78,7 @@ def test_a_disk_that_has_room_again_gets_all_that_follows(tmp_path: Path, monkey
 
 
 def records(data: bytes) -> list[bytes]:
-    """Of a file of TensorBoard's, each compared with its checksum."""
+    """Split a TensorBoard file into records and verify their checksums."""
     found = []
     while data:
         (length,) = struct.unpack_from("<Q", data)
@@ -92,7 +92,7 @@ def records(data: bytes) -> list[bytes]:
 
 
 def message(data: bytes) -> list[tuple[int, bytes | int]]:
-    """Field numbers and values of a protobuf message."""
+    """Return the field numbers and values of a protobuf message."""
 
     def varint() -> int:
         nonlocal data
@@ -113,16 +113,16 @@ def message(data: bytes) -> list[tuple[int, bytes | int]]:
     return found
 
 
-def test_the_checksum_is_the_one_that_others_compute() -> None:
+def test_crc32c_matches_the_reference_value() -> None:
     assert crc32c(b"123456789") == 0xE3069283
 
 
-def test_curves_for_tensorboard_are_read_back(tmp_path: Path) -> None:
+def test_tensorboard_metrics_round_trip(tmp_path: Path) -> None:
     (tracker,) = open_trackers((TrackerKind.TENSORBOARD,), tmp_path, "team/tiny", 1)
     tracker.add(7, {"train/loss": 2.5, "train/applied": 1.0})
     tracker.add(300, {"eval/loss": -0.125})
     (file,) = (tmp_path / "tensorboard").iterdir()
-    assert "tfevents" in file.name, "by which TensorBoard finds it"
+    assert "tfevents" in file.name, "TensorBoard finds event files by this name"
     version, *events = (dict(message(record)) for record in records(file.read_bytes()))
     assert version[3] == b"brain.Event:2"
     read = {}

@@ -85,7 +85,8 @@ class AnomalyMonitor:
             )
             if is_normal_loss(self._config, state, recomputed_loss):
                 self._log.info(
-                    f"step {train.step}: the loss remains high at {result.loss:.6g}, but is normal ({recomputed_loss:.6g}) on earlier"
+                    f"step {train.step}: the loss remains high at {result.loss:.6g}, but is normal"
+                    f" ({recomputed_loss:.6g}) on earlier"
                     " samples; the data has changed and the model is intact, so training continues"
                 )
                 train.reduce_on_plateau = reset_loss_history(train.reduce_on_plateau)

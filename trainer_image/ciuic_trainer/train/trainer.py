@@ -331,7 +331,8 @@ class Trainer:
         training = self.training
         memory = estimate_memory(training, self.env.world_size, cpu=self.device.is_cpu)
         self.log.info(
-            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and sequence length {training.get_sequence_length()}"
+            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()} and"
+            f" sequence length {training.get_sequence_length()}"
         )
 
     def _log_start(self) -> None:

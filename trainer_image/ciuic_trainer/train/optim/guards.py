@@ -221,9 +221,9 @@ def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[Guar
     ):
         cursor = skip.end
     remaining = tuple(skip for skip in state.skipped_samples if skip.end > cursor)
-    return (
-        state if remaining == state.skipped_samples else msgspec.structs.replace(state, skipped_samples=remaining)
-    ), cursor
+    if remaining != state.skipped_samples:
+        state = msgspec.structs.replace(state, skipped_samples=remaining)
+    return state, cursor
 
 
 def find_bad_micro_batches(finite: Collection[bool]) -> list[int]:
