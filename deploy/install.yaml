@@ -1890,6 +1890,7 @@ spec:
                 description: The metadata.generation that this status is based on.
               state:
                 type: string
+                description: The lifecycle state of the job.
                 enum:
                 - Pending
                 - Starting
@@ -1920,11 +1921,14 @@ spec:
                 description: Ready spare pods out of those requested, such as `1/1`. Absent if none are requested.
               restarts:
                 type: object
+                description: The number of restarts, by cause.
                 properties:
                   total:
                     type: integer
+                    description: The total number of restarts of the job.
                   software:
                     type: integer
+                    description: Restarts after software failures such as crashes and hangs.
                   hardware:
                     type: integer
                     description: Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts.
@@ -1946,15 +1950,20 @@ spec:
                 properties:
                   reason:
                     type: string
+                    description: The machine-readable reason for the failure. See docs/reasons.md.
                   message:
                     type: string
+                    description: A human-readable description of the failure.
                     maxLength: 2048
                   slot:
                     type: integer
+                    description: The index of the pod in which the failure occurred, if known.
                   rank:
                     type: integer
+                    description: The global rank that failed, if known.
                   node:
                     type: string
+                    description: The node on which the failure occurred, if known.
                   at:
                     type: string
                     description: When the operator detected the failure, in RFC 3339 format.
@@ -1993,8 +2002,10 @@ spec:
                       description: When the operator detected the failure, in RFC 3339 format.
                     reason:
                       type: string
+                      description: The machine-readable reason for the failure. See docs/reasons.md.
                     fingerprint:
                       type: string
+                      description: A signature of the error, used to recognize repeats of the same failure.
                       maxLength: 200
                     kind:
                       type: string
@@ -2016,10 +2027,13 @@ spec:
                       description: The last step that the job completed before the failure.
                     slot:
                       type: integer
+                      description: The index of the pod in which the failure occurred, if known.
                     rank:
                       type: integer
+                      description: The global rank that failed, if known.
                     node:
                       type: string
+                      description: The node on which the failure occurred, if known.
                     incarnation:
                       type: integer
                       description: The serial number of the failed pod, which is the last number in its name.
@@ -2039,8 +2053,10 @@ spec:
                       properties:
                         step:
                           type: integer
+                          description: The training step at which the checkpoint was written.
                         attempt:
                           type: integer
+                          description: The attempt that wrote the checkpoint.
                     tier:
                       type: string
                       description: 'The source of the restored checkpoint: memory, peer (a replica in another pod), s3 or
@@ -2104,19 +2120,24 @@ spec:
                 properties:
                   since:
                     type: string
+                    description: When the backoff began, in RFC 3339 format.
                   until:
                     type: string
                     description: When the backoff ends, in RFC 3339 format.
                   message:
                     type: string
+                    description: A human-readable explanation of the backoff.
                     maxLength: 256
-                  exemptFromLimit:
-                    type: boolean
-                    description: Whether the failure is exempt from the restart limit because many jobs failed together.
-                  repeatedFailure:
-                    type: boolean
-                    description: Whether the job is backing off because the same failure occurred twice. A third occurrence
-                      fails the job.
+                  cause:
+                    type: string
+                    description: 'The cause of the backoff. MultipleJobs: many jobs in the namespace failed together, which
+                      does not count toward the restart limit. MultipleNodes: several nodes of this job failed together again.
+                      RepeatedFailure: the same failure occurred twice without progress, and a third occurrence fails the
+                      job.'
+                    enum:
+                    - MultipleJobs
+                    - MultipleNodes
+                    - RepeatedFailure
               excludedNodes:
                 type: array
                 description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
@@ -2132,6 +2153,7 @@ spec:
                   properties:
                     node:
                       type: string
+                      description: The name of the excluded node.
                     reason:
                       type: string
                       description: Why the node is excluded. A Terminating node stays excluded for as long as it is tainted
@@ -2146,6 +2168,7 @@ spec:
                       - Terminating
                     message:
                       type: string
+                      description: A human-readable explanation of the node exclusion.
                       maxLength: 128
                     until:
                       type: string
@@ -2164,8 +2187,10 @@ spec:
                 properties:
                   rank:
                     type: integer
+                    description: The global rank of the straggler.
                   since:
                     type: string
+                    description: When the rank was first detected as slow, in RFC 3339 format.
                   percent:
                     type: integer
                     description: The rank's compute time per micro-step, as a percentage of that of the other ranks.
@@ -2212,8 +2237,10 @@ spec:
                       description: The index of the first affected pod. Absent if the condition applies to the whole job.
                     rank:
                       type: integer
+                      description: The first rank affected by the condition, if any.
                     node:
                       type: string
+                      description: The first node affected by the condition, if any.
                     diagnosticsURI:
                       type: string
                       description: The S3 location of the stack traces of stalled ranks.
@@ -2286,11 +2313,13 @@ spec:
                     properties:
                       step:
                         type: integer
+                        description: The training step at which the checkpoint was written.
                       attempt:
                         type: integer
+                        description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'Where the checkpoint is stored: memory or s3.'
+                        description: 'The storage tier of the checkpoint: memory or s3.'
                         enum: *id004
                       at:
                         type: string
@@ -2303,11 +2332,13 @@ spec:
                     properties:
                       step:
                         type: integer
+                        description: The training step at which the checkpoint was written.
                       attempt:
                         type: integer
+                        description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'Where the checkpoint is stored: memory or s3.'
+                        description: 'The storage tier of the checkpoint: memory or s3.'
                         enum: *id004
                       at:
                         type: string
@@ -2319,8 +2350,10 @@ spec:
                     properties:
                       step:
                         type: integer
+                        description: The training step at which the checkpoint was written.
                       attempt:
                         type: integer
+                        description: The attempt that wrote the checkpoint.
                   quarantined:
                     type: array
                     description: Checkpoints that could not be restored and are not used again.
@@ -2334,10 +2367,13 @@ spec:
                       properties:
                         step:
                           type: integer
+                          description: The training step at which the checkpoint was written.
                         attempt:
                           type: integer
+                          description: The attempt that wrote the checkpoint.
                         message:
                           type: string
+                          description: The error that prevented the checkpoint from being restored.
                           maxLength: 512
               internal:
                 type: object
@@ -2370,8 +2406,10 @@ spec:
                           properties:
                             step:
                               type: integer
+                              description: The training step at which the checkpoint was written.
                             attempt:
                               type: integer
+                              description: The attempt that wrote the checkpoint.
                         skips:
                           type: array
                           description: The ranges of training samples that the attempt was instructed to skip.

@@ -44,14 +44,18 @@ INACTIVE_STATES = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
 
 class CheckpointRef(Schema):
     step: int
+    """The training step at which the checkpoint was written."""
     attempt: int
+    """The attempt that wrote the checkpoint."""
 
 
 class ObservedCheckpoint(Schema):
     step: int
+    """The training step at which the checkpoint was written."""
     attempt: int
+    """The attempt that wrote the checkpoint."""
     tier: Tier
-    """Where the checkpoint is stored: memory or s3."""
+    """The storage tier of the checkpoint: memory or s3."""
     at: str
     """When the operator first observed the checkpoint, in RFC 3339 format."""
 
@@ -82,13 +86,18 @@ class PendingRollback(Schema):
 
 class Quarantined(Schema):
     step: int
+    """The training step at which the checkpoint was written."""
     attempt: int
+    """The attempt that wrote the checkpoint."""
     message: Annotated[str, Truncated(512)]
+    """The error that prevented the checkpoint from being restored."""
 
 
 class RestartCounts(Schema):
     total: int = 0
+    """The total number of restarts of the job."""
     software: int = 0
+    """Restarts after software failures such as crashes and hangs."""
     hardware: int = 0
     """Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts."""
     disruption: int = 0
@@ -101,10 +110,15 @@ class Failure(Schema):
     """Details of the job's most recent failure."""
 
     reason: str
+    """The machine-readable reason for the failure. See docs/reasons.md."""
     message: Annotated[str, Truncated(MESSAGE_MAX)]
+    """A human-readable description of the failure."""
     slot: int | None = None
+    """The index of the pod in which the failure occurred, if known."""
     rank: int | None = None
+    """The global rank that failed, if known."""
     node: str | None = None
+    """The node on which the failure occurred, if known."""
     at: str
     """When the operator detected the failure, in RFC 3339 format."""
     attempt: int = 0
@@ -123,7 +137,9 @@ class FailureRecord(Schema):
     at: str
     """When the operator detected the failure, in RFC 3339 format."""
     reason: str
+    """The machine-readable reason for the failure. See docs/reasons.md."""
     fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX)]
+    """A signature of the error, used to recognize repeats of the same failure."""
     kind: FailureKind = FailureKind.OTHER
     """Classification of the error. OutOfMemory never counts against a node."""
     counts_toward_limit: bool
@@ -133,8 +149,11 @@ class FailureRecord(Schema):
     step: int
     """The last step that the job completed before the failure."""
     slot: int | None = None
+    """The index of the pod in which the failure occurred, if known."""
     rank: int | None = None
+    """The global rank that failed, if known."""
     node: str | None = None
+    """The node on which the failure occurred, if known."""
     incarnation: int | None = None
     """The serial number of the failed pod, which is the last number in its name."""
     attempt: int = 0
@@ -161,17 +180,25 @@ class FailureRecord(Schema):
     """The S3 location of this failure's diagnostics. It is set when a newer failure replaces this one in `lastFailure`."""
 
 
+class BackoffCause(enum.StrEnum):
+    MULTIPLE_JOBS = "MultipleJobs"
+    MULTIPLE_NODES = "MultipleNodes"
+    REPEATED_FAILURE = "RepeatedFailure"
+
+
 class RestartBackoff(Schema):
     """The delay before the next restart after a correlated or repeated failure. Absent unless the job is backing off."""
 
     since: str | None = None
+    """When the backoff began, in RFC 3339 format."""
     until: str
     """When the backoff ends, in RFC 3339 format."""
     message: Annotated[str, Truncated(256)]
-    exempt_from_limit: bool = False
-    """Whether the failure is exempt from the restart limit because many jobs failed together."""
-    repeated_failure: bool = False
-    """Whether the job is backing off because the same failure occurred twice. A third occurrence fails the job."""
+    """A human-readable explanation of the backoff."""
+    cause: BackoffCause = BackoffCause.MULTIPLE_NODES
+    """The cause of the backoff. MultipleJobs: many jobs in the namespace failed together, which does not count toward the
+    restart limit. MultipleNodes: several nodes of this job failed together again. RepeatedFailure: the same failure
+    occurred twice without progress, and a third occurrence fails the job."""
 
 
 MAX_CORRELATED_BACKOFF_SECONDS = 1800
@@ -203,9 +230,11 @@ class ExcludedNode(Schema):
     """A node that is excluded from scheduling for this job because of failures or because it is terminating."""
 
     node: str
+    """The name of the excluded node."""
     reason: ExclusionReason
     """Why the node is excluded. A Terminating node stays excluded for as long as it is tainted or cordoned."""
     message: Annotated[str, Truncated(128)]
+    """A human-readable explanation of the node exclusion."""
     until: str
     """When the node exclusion expires, in RFC 3339 format."""
     required: bool = True
@@ -242,7 +271,9 @@ class SlowRank(Schema):
     """A straggler: a rank that computes more slowly than the others and delays them."""
 
     rank: int
+    """The global rank of the straggler."""
     since: str
+    """When the rank was first detected as slow, in RFC 3339 format."""
     percent: int
     """The rank's compute time per micro-step, as a percentage of that of the other ranks."""
     sustained: bool = False
@@ -259,7 +290,9 @@ class Condition(Schema):
     slot: int | None = None
     """The index of the first affected pod. Absent if the condition applies to the whole job."""
     rank: int | None = None
+    """The first rank affected by the condition, if any."""
     node: str | None = None
+    """The first node affected by the condition, if any."""
     diagnostics_uri: DiagnosticsURI = None
     """The S3 location of the stack traces of stalled ranks."""
     findings: Annotated[tuple[str, ...], Truncated(MAX_FINDINGS)] = ()
@@ -369,6 +402,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     observed_generation: int = 0
     """The metadata.generation that this status is based on."""
     state: State = State.PENDING
+    """The lifecycle state of the job."""
     state_since: str | None = None
     """When `state` last changed, in RFC 3339 format."""
     reason: str = ""
@@ -382,6 +416,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     spares: str | None = None
     """Ready spare pods out of those requested, such as `1/1`. Absent if none are requested."""
     restarts: RestartCounts = RestartCounts()
+    """The number of restarts, by cause."""
     last_failure: Failure | None = None
     failure_history: Annotated[tuple[FailureRecord, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
     """The newest failures and older ones that still count toward a limit, oldest first. See `kubectl deepseek history`."""

@@ -343,6 +343,8 @@ class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The complete observed state of a pod, which its agent sends to the operator. It also serves as a heartbeat."""
+
     boot: str
     """An ID that changes each time the agent process starts."""
     sequence: Int64
@@ -413,6 +415,8 @@ class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The complete desired state of a pod, which the operator sends to its agent."""
+
     attempt: int
     run: bool
     slot: int

@@ -227,7 +227,7 @@ async def test_no_secret_is_ever_logged(folder: Path, caplog: pytest.LogCaptureF
             (folder / "oncall/url").write_text(broken)
             one.put(RESTARTING)
             await one.deliver(session)
-    said = [record.getMessage() for record in caplog.records if record.name.endswith("alerts.delivery")]
+    said = [record.getMessage() for record in caplog.records if record.name.endswith("alerts.sender")]
     assert len(said) > 4 and any("HTTP 500: no robot *** signed by ***" in line for line in said)
     assert any("ClientConnectorError" in line and "127.0.0.1" in line for line in said), "the host is told"
     assert KEY not in caplog.text and KEY[: len(KEY) // 4] not in caplog.text and SIGNING not in caplog.text

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, CorrelatedFailure, JobStatus, RestartBackoff, State
+from ciuic_api.status.job import TERMINAL, BackoffCause, CorrelatedFailure, JobStatus, RestartBackoff, State
 from ciuic_operator.core.backoff import backoff_seconds
 from ciuic_operator.core.model import Job, NamespaceHealth, Plan, World
 from ciuic_operator.core.plan_builders import make_plan
@@ -34,7 +34,7 @@ def apply_backoff(world: World, fault: Fault) -> Plan | None:
     A disruption such as an eviction ends crash-loop backoff, so that the terminating pod can upload its snapshot.
     """
     backoff = world.job.status.backoff
-    if backoff is not None and backoff.repeated_failure and not fault.counts_toward_limit:
+    if backoff is not None and backoff.cause is BackoffCause.REPEATED_FAILURE and not fault.counts_toward_limit:
         return None
     backoff = backoff or _start_backoff(world, fault)
     return _wait_for_backoff(world, fault, backoff) if backoff is not None else None
@@ -47,7 +47,12 @@ def apply_crash_loop_backoff(world: World, fault: Fault) -> Plan | None:
     return _wait_for_backoff(
         world,
         fault,
-        _make_backoff(world, INITIAL_BACKOFF_SECONDS, "the same failure occurred twice without progress", again=True),
+        _make_backoff(
+            world,
+            INITIAL_BACKOFF_SECONDS,
+            "the same failure occurred twice without progress",
+            BackoffCause.REPEATED_FAILURE,
+        ),
     )
 
 
@@ -61,7 +66,7 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
         return None
     explanation = f"The restart is delayed until {backoff.until} because {backoff.message}."
     reason, message = Reason.CORRELATED_FAILURE, join_sentences(explanation, fault.message)
-    if backoff.repeated_failure:
+    if backoff.cause is BackoffCause.REPEATED_FAILURE:
         reason, message = fault.reason, join_sentences(fault.message, explanation)
     status = update_status(status, backoff=backoff)
     return make_plan(
@@ -72,7 +77,7 @@ def _wait_for_backoff(world: World, fault: Fault, backoff: RestartBackoff) -> Pl
 def is_correlated(world: World, fault: Fault) -> bool:
     """Return whether the failure is shared with other jobs and therefore exempt from the job's restart limits."""
     status = world.job.status
-    if status.backoff is not None and status.backoff.exempt_from_limit:
+    if status.backoff is not None and status.backoff.cause is BackoffCause.MULTIPLE_JOBS:
         return True
     is_single_disruption = not fault.counts_toward_limit and fault.nodes < 2
     if is_single_disruption or not has_made_progress(status) or _remaining_backoff_seconds(world) <= 0:
@@ -156,20 +161,20 @@ def _start_backoff(world: World, fault: Fault) -> RestartBackoff | None:
         explanation = "the job failed again after a correlated failure in its namespace"
         if _many_jobs_fail(world):
             explanation = f"{world.namespace_health.failing} of {world.namespace_health.jobs} jobs in the namespace failed within a minute"
-        return _make_backoff(world, min(seconds, _remaining_backoff_seconds(world)), explanation, free=True)
+        return _make_backoff(
+            world, min(seconds, _remaining_backoff_seconds(world)), explanation, BackoffCause.MULTIPLE_JOBS
+        )
     if fault.nodes > 1 and earlier_failures and world.max_correlated_backoff_seconds:
         explanation = f"{fault.nodes} nodes of the job failed at the same time again"
-        return _make_backoff(world, min(seconds, world.max_correlated_backoff_seconds), explanation)
+        return _make_backoff(
+            world, min(seconds, world.max_correlated_backoff_seconds), explanation, BackoffCause.MULTIPLE_NODES
+        )
     return None
 
 
-def _make_backoff(
-    world: World, seconds: float, explanation: str, *, free: bool = False, again: bool = False
-) -> RestartBackoff:
+def _make_backoff(world: World, seconds: float, explanation: str, cause: BackoffCause) -> RestartBackoff:
     until = timestamp(world.now + timedelta(seconds=seconds))
-    return RestartBackoff(
-        since=timestamp(world.now), until=until, message=explanation, exempt_from_limit=free, repeated_failure=again
-    )
+    return RestartBackoff(since=timestamp(world.now), until=until, message=explanation, cause=cause)
 
 
 def _many_jobs_fail(world: World) -> bool:

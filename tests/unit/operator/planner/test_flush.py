@@ -6,7 +6,14 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Condition, ExcludedNode, ExclusionReason, ObservedCheckpoint, RestartBackoff
+from ciuic_api.status.job import (
+    BackoffCause,
+    Condition,
+    ExcludedNode,
+    ExclusionReason,
+    ObservedCheckpoint,
+    RestartBackoff,
+)
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
@@ -122,7 +129,10 @@ def test_gpu_fault_flushes_the_snapshot_before_the_node_is_rebooted() -> None:
 def test_drain_during_backoff_flushes_the_snapshot(again: bool) -> None:
     """The pod deletion is a different failure, so it also ends crash-loop backoff."""
     backoff = RestartBackoff(
-        since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z", message="x", repeated_failure=again
+        since="2026-11-30T11:59:50Z",
+        until="2026-11-30T12:00:50Z",
+        message="x",
+        cause=BackoffCause.REPEATED_FAILURE if again else BackoffCause.MULTIPLE_NODES,
     )
     dead = {0: trains(0, local_checkpoints=SNAPSHOTS), 1: ended(1, 1, local_checkpoints=SNAPSHOTS)}
     before = world(job(status(State.RESTARTING, highest_step=95, backoff=backoff)), PODS, dead)
@@ -209,7 +219,7 @@ def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
 
 def test_suspension_during_backoff_flushes_the_snapshot() -> None:
     backoff = RestartBackoff(
-        until="2026-11-30T12:10:00Z", message="9 of 20 jobs failed recently", exempt_from_limit=True
+        until="2026-11-30T12:10:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
     )
     paused = status(State.RESTARTING, reason="CorrelatedFailure", highest_step=95, backoff=backoff)
     dead = {slot: ended(slot, 1, step=95, local_checkpoints=SNAPSHOTS, uploads_done=True) for slot in (0, 1)}

@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import RestartBackoff
+from ciuic_api.status.job import BackoffCause, RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.core.model import World
@@ -20,7 +20,7 @@ def conditions(persisted: JobStatus) -> set[str]:
 
 def test_backoff_survives_an_operator_restart() -> None:
     backoff = RestartBackoff(
-        until="2026-11-30T12:07:00Z", message="9 of 20 jobs failed recently", exempt_from_limit=True
+        until="2026-11-30T12:07:00Z", message="9 of 20 jobs failed recently", cause=BackoffCause.MULTIPLE_JOBS
     )
     waits = status(State.RESTARTING, reason="CorrelatedFailure", message="9 of 20 jobs", backoff=backoff)
     base = world(job(waits), PODS, {slot: ended(slot, 1) for slot in (0, 1)})
