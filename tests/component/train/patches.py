@@ -5,87 +5,87 @@ from pathlib import Path
 from typing import Any
 
 
-def with_fp16(*then: Any) -> None:
+def with_fp16(*patches: Any) -> None:
     """Report fp16 support on any CPU, which then emulates it, and apply further patches."""
     import torch
 
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: True
-    for patch in then:
+    for patch in patches:
         patch()
 
 
-def with_fp8(*then: Any) -> None:
+def with_fp8(*patches: Any) -> None:
     """Report FP8 support on a CPU, remove the minimum layer size and apply further patches."""
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.has_fp8 = property(lambda _: True)
     layers: Any = importlib.import_module("ciuic_trainer.train.model.linear_precision")
     layers.SMALL_INPUT = layers.SMALL_OUTPUT = 0
-    for patch in then:
+    for patch in patches:
         patch()
 
 
-def after_build(look: Any) -> None:
+def after_build(inspect_engine: Any) -> None:
     """Call `inspect_engine(engine)` as soon as the engine is built."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
         engine = build(*arguments)
-        look(engine)
+        inspect_engine(engine)
         return engine
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
 
 
 def print_state_bytes() -> None:
     """Print a STATE BYTES line with the size of all tensors that persist between steps."""
 
-    def look(engine: Any) -> None:
+    def inspect_engine(engine: Any) -> None:
         optimizer = engine.wrapped.optimizer
         flats = optimizer.fp32_partitioned_groups_flat
         moments = [optimizer.optimizer.state[flat][moment] for flat in flats for moment in ("exp_avg", "exp_avg_sq")]
         buckets = [bucket.buffer for bucket in optimizer.ipg_buckets.values() if bucket.buffer is not None]
         weights = [parameter.ds_tensor for parameter in engine.module.parameters()]
-        kept = [*flats, *moments, *buckets, *weights, optimizer.grad_partitions_flat_buffer]
-        whole = sum(weight.ds_numel * weight.element_size() for weight in optimizer.persistent_parameters)
-        print("\nSTATE BYTES", sum(tensor.nbytes for tensor in kept) + whole, flush=True)
+        persistent = [*flats, *moments, *buckets, *weights, optimizer.grad_partitions_flat_buffer]
+        gathered_bytes = sum(weight.ds_numel * weight.element_size() for weight in optimizer.persistent_parameters)
+        print("\nSTATE BYTES", sum(tensor.nbytes for tensor in persistent) + gathered_bytes, flush=True)
 
-    after_build(look)
+    after_build(inspect_engine)
 
 
 def print_experts_held() -> None:
     """Print an EXPERTS line with the number of experts per layer that this rank gathers."""
 
-    def look(engine: Any) -> None:
+    def inspect_engine(engine: Any) -> None:
         shapes = [list(parameter.ds_shape) for name, parameter in engine.module.named_parameters() if "gate_up" in name]
         print("\nEXPERTS", *{experts for experts, *_ in shapes}, flush=True)
 
-    after_build(look)
+    after_build(inspect_engine)
 
 
 def compare_with_pretrained(folder: Path) -> None:
     """Print SAME if the initial weights equal those that transformers loads from the directory, otherwise OTHER."""
 
-    def look(engine: Any) -> None:
+    def inspect_engine(engine: Any) -> None:
         import deepspeed
         import torch
         from transformers import AutoModelForCausalLM
 
-        theirs = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).state_dict()
-        other = []
+        expected = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).state_dict()
+        mismatched = []
         for name, parameter in engine.module.named_parameters():
             with deepspeed.zero.GatheredParameters([parameter]):
-                if not torch.equal(parameter.data, theirs[name]):
-                    other.append(name)
-        other += [
+                if not torch.equal(parameter.data, expected[name]):
+                    mismatched.append(name)
+        mismatched += [
             name
             for name, buffer in engine.module.named_buffers()
-            if name in theirs and not torch.equal(buffer, theirs[name])
+            if name in expected and not torch.equal(buffer, expected[name])
         ]
-        print("\nOTHER" if other else "\nSAME", *other, flush=True)
+        print("\nOTHER" if mismatched else "\nSAME", *mismatched, flush=True)
 
-    after_build(look)
+    after_build(inspect_engine)
 
 
 def print_bytes_read() -> None:

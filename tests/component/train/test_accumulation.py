@@ -38,12 +38,14 @@ def compare_with_one_process() -> None:
 
     original = Stepper.run_step
 
-    def make(self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, judge: StepClassifier) -> StepResult:
+    def run_step(
+        self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier
+    ) -> StepResult:
         update = self.engine.wrapped.step
 
         def compared() -> None:
             parameters = dict(self.engine.module.named_parameters())
-            ours = {name: safe_get_full_grad(parameter) for name, parameter in parameters.items()}
+            actual = {name: safe_get_full_grad(parameter) for name, parameter in parameters.items()}
             weights = {name: safe_get_full_fp32_param(parameter) for name, parameter in parameters.items()}
             if self.env.rank == 0:
                 single = build_model(self.engine.module.config)
@@ -61,19 +63,19 @@ def compare_with_one_process() -> None:
                     )
                 loss: Any = compute_loss_sum(single, tokens) / tokens[:, 1:].numel()
                 (loss + BALANCE_FACTOR * sum(imbalances)).backward()
-                theirs = {name: parameter.grad for name, parameter in single.named_parameters()}
-                largest = max(float(gradient.abs().max()) for gradient in theirs.values())
-                apart = max(float((ours[name] - theirs[name]).abs().max()) for name in theirs)
-                print("\nGRADIENTS", json.dumps([cursor, micro_steps, largest, apart]), flush=True)
+                expected = {name: parameter.grad for name, parameter in single.named_parameters()}
+                largest = max(float(gradient.abs().max()) for gradient in expected.values())
+                difference = max(float((actual[name] - expected[name]).abs().max()) for name in expected)
+                print("\nGRADIENTS", json.dumps([cursor, micro_steps, largest, difference]), flush=True)
             update()
 
         self.engine.wrapped.step = compared
         try:
-            return original(self, order, cursor, micro_steps, judge)
+            return original(self, order, cursor, micro_steps, classify)
         finally:
             self.engine.wrapped.step = update
 
-    Stepper.run_step = make  # type: ignore[method-assign]
+    Stepper.run_step = run_step  # type: ignore[method-assign]
 
 
 def test_gradients_match_a_single_process(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
@@ -90,11 +92,11 @@ def test_gradients_match_a_single_process(context: ForkServerContext, data: Path
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1, patch=compare_with_one_process)
         assert attempt.wait() == (0, 0), attempt.outputs()
-    found = [json.loads(text) for text in re.findall(r"^GRADIENTS (.*)$", attempt.output(0), re.MULTILINE)]
-    assert [(cursor, micro_steps) for cursor, micro_steps, _, _ in found] == [(0, 2), (16, 3), (40, 1), (48, 4)]
+    results = [json.loads(text) for text in re.findall(r"^GRADIENTS (.*)$", attempt.output(0), re.MULTILINE)]
+    assert [(cursor, micro_steps) for cursor, micro_steps, _, _ in results] == [(0, 2), (16, 3), (40, 1), (48, 4)]
     assert [record["micro_steps"] for record in attempt.records("step")] == [2, 3, 1, 4]
-    for *_, largest, apart in found:
-        assert largest > 0.01 and apart < 1e-6
+    for *_, largest, difference in results:
+        assert largest > 0.01 and difference < 1e-6
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
@@ -122,24 +124,24 @@ def test_gradients_of_16_bits_are_summed_in_fp32(
     assert losses[0] == losses[1]
 
 
-IDLE, BUSY, SHORT = (40.0, 50.0), (90.0, 50.0), (90.0, 1.0)
-LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: SHORT}
+IDLE, BUSY, LOW_MEMORY = (40.0, 50.0), (90.0, 50.0), (90.0, 1.0)
+LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: LOW_MEMORY}
 """Rank 0 receives these GPU load readings, by step."""
 
 
 def read_loads(first_step: int) -> None:
     """Replace the Prometheus monitor on rank 0 with fixed readings."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
     steps = itertools.count(first_step)
 
-    class Played:
+    class FakeLoadMonitor:
         def __init__(self, *_arguments: object) -> None:
             pass
 
         def take(self) -> Any:
-            return loop.GpuLoad(*LOADS[step]) if (step := next(steps)) in LOADS else None
+            return trainer.GpuLoad(*LOADS[step]) if (step := next(steps)) in LOADS else None
 
-    loop.LoadMonitor = Played
+    trainer.LoadMonitor = FakeLoadMonitor
 
 
 def test_dynamic_accumulation_is_consistent_across_ranks_and_restarts(

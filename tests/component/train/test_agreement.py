@@ -17,7 +17,7 @@ from tests.support.workloads.injections import DRIFTING_BUFFER, inject_at_steps
 pytestmark = pytest.mark.component
 
 
-def sentences(*cases: dict[str, list[int]]) -> list[str | None]:
+def describe_mismatches(*cases: dict[str, list[int]]) -> list[str | None]:
     from ciuic_trainer.train.checkpoints.consistency import describe_mismatch
 
     return [describe_mismatch(case) for case in cases]
@@ -30,7 +30,7 @@ def test_mismatch_names_the_minority_ranks(context: ForkServerContext) -> None:
         {"a": [5, 4, 4, 4]},
         {"a": [1, 2, 2, 1]},
     ]
-    assert call(context, sentences, *cases) == [
+    assert call(context, describe_mismatches, *cases) == [
         None,
         "rank 1 of 2 has a different b than rank 0",
         "rank 0 of 4 has a different a than rank 1",
@@ -66,19 +66,19 @@ def test_every_world_size_starts_with_the_same_model_and_samples(
     assert starts[0][1] == pytest.approx(starts[1][1], abs=1e-5)
 
 
-def settings_after() -> dict[str, Any]:
+def read_deterministic_settings() -> dict[str, Any]:
     import torch
 
     from ciuic_trainer.train.base.device import DETERMINISTIC_ENV, make_deterministic
 
     os.environ["NCCL_ALGO"] = "Tree"
     make_deterministic()
-    found: dict[str, Any] = {name: os.environ[name] for name in DETERMINISTIC_ENV}
-    return found | {"torch": torch.are_deterministic_algorithms_enabled()}
+    values: dict[str, Any] = {name: os.environ[name] for name in DETERMINISTIC_ENV}
+    return values | {"torch": torch.are_deterministic_algorithms_enabled()}
 
 
 def test_deterministic_mode_keeps_existing_environment_values(context: ForkServerContext) -> None:
-    assert call(context, settings_after) == {
+    assert call(context, read_deterministic_settings) == {
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
         "NCCL_ALGO": "Tree",
         "HCCL_DETERMINISTIC": "true",
@@ -92,13 +92,13 @@ def with_two_threads() -> None:
 
 def test_deterministic_training_is_reproducible(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Otherwise two threads add the gradients of a token's four experts in any order."""
-    little: dict[str, Any] = {
+    short_run: dict[str, Any] = {
         "steps": 3,
         "gradientAccumulation": 1,
         "accumulation": {},
         "eval": {"everySteps": 0},
     }
-    fields = training(data, deterministic=True, model={"numExpertsPerTok": 4}, **little)
+    fields = training(data, deterministic=True, model={"numExpertsPerTok": 4}, **short_run)
     runs = []
     for name in ("one", "other"):
         with job(context, tmp_path / name, fields, patch=with_two_threads) as running:
@@ -112,11 +112,11 @@ def with_a_gpu() -> None:
     """Fake a GPU, print whether deterministic algorithms are enabled, and exit."""
     import torch
 
-    def leave(_rank: int) -> None:
+    def print_and_exit(_rank: int) -> None:
         print("\nDETERMINISTIC", torch.are_deterministic_algorithms_enabled(), flush=True)
         sys.exit()
 
-    module = SimpleNamespace(is_available=lambda: True, set_device=leave)
+    module = SimpleNamespace(is_available=lambda: True, set_device=print_and_exit)
     torch.get_device_module = lambda _device: module  # type: ignore[assignment]
 
 

@@ -10,20 +10,20 @@ from tests.support.processes.ranks import call
 pytestmark = pytest.mark.component
 
 
-def noted() -> list[int | None]:
+def collect_best_steps() -> list[int | None]:
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_trainer.train.checkpoints.manager import update_best_checkpoint
     from ciuic_trainer.train.checkpoints.state import TrainState
 
     train = TrainState()
-    found = []
+    best_steps = []
     evaluations = ((5, None, None), (7, 7, math.nan), (10, 10, 3.0), (15, 10, 3.0), (20, 20, 2.0), (30, 30, 2.5))
     for step, evaluated_at, loss in evaluations:
         train.step, train.last_eval_step, train.eval_loss = step, evaluated_at, loss
         update_best_checkpoint(train, CheckpointId(step, 1))
-        found.append(train.best_checkpoint.step if train.best_checkpoint else None)
-    return found
+        best_steps.append(train.best_checkpoint.step if train.best_checkpoint else None)
+    return best_steps
 
 
 def test_best_checkpoint_must_be_evaluated_at_its_own_step(context: ForkServerContext) -> None:
-    assert call(context, noted) == [None, None, 10, 10, 20, 20]
+    assert call(context, collect_best_steps) == [None, None, 10, 10, 20, 20]

@@ -44,32 +44,32 @@ class Rank:
 
     def step(self, number: int, *, final: bool = False) -> None:
         self.weights.fill_(number)
-        copy = self.writer.reserve(number, final=final, stopping=False)
-        assert copy is not None
-        self.writer.write(copy, number, self.state)
+        pending = self.writer.reserve(number, final=final, stopping=False)
+        assert pending is not None
+        self.writer.write(pending, number, self.state)
 
 
 def tier(folder: Path) -> MemoryTier:
     return MemoryTier(folder / "memory", 0, 1)
 
 
-def held(folder: Path) -> list[int]:
-    return [found.checkpoint.step for found in tier(folder).list_snapshots()]
+def list_snapshot_steps(folder: Path) -> list[int]:
+    return [snapshot.checkpoint.step for snapshot in tier(folder).list_snapshots()]
 
 
-def before_each_checksum(do: Callable[[], object]) -> None:
+def before_each_checksum(callback: Callable[[], object]) -> None:
     """Run a callback before each payload checksum. Header checksums are recognized by their size and ignored."""
     checksum = zlib.crc32
 
     def crc32(data: Any, *start: int) -> int:
         if memoryview(data).nbytes > HEADER_BYTES:
-            do()
+            callback()
         return checksum(data, *start)
 
     zlib.crc32 = crc32
 
 
-def goes_on(folder: Path) -> None:
+def train_during_commit(folder: Path) -> None:
     rank, trained = Rank(folder), threading.Event()
 
     def wait_for_training() -> None:
@@ -77,22 +77,22 @@ def goes_on(folder: Path) -> None:
 
     before_each_checksum(wait_for_training)
     rank.step(1)
-    assert held(folder) == []
+    assert list_snapshot_steps(folder) == []
     rank.weights.fill_(7)
     trained.set()
     rank.step(2, final=True)
-    assert held(folder) == [2, 1], "a final write commits both snapshots before it returns"
+    assert list_snapshot_steps(folder) == [2, 1], "a final write commits both snapshots before it returns"
 
 
 def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_path: Path) -> None:
-    call(context, goes_on, tmp_path)
+    call(context, train_during_commit, tmp_path)
     for step in (1, 2):
         pinned, payload = tier(tmp_path).open_verified(CheckpointId(step, 1))
         with pinned:
             assert set(memoryview(parse_shard(payload).data("weights")).cast("f")) == {float(step)}
 
 
-def breaks(folder: Path) -> None:
+def fail_during_commit(folder: Path) -> None:
     def fail() -> None:
         raise OSError("the memory is broken")
 
@@ -104,33 +104,33 @@ def breaks(folder: Path) -> None:
 
 
 def test_commit_error_is_raised_at_the_next_snapshot(context: ForkServerContext, tmp_path: Path) -> None:
-    call(context, breaks, tmp_path)
-    assert held(tmp_path) == []
+    call(context, fail_during_commit, tmp_path)
+    assert list_snapshot_steps(tmp_path) == []
 
 
-def leaves(folder: Path) -> None:
+def exit_during_commit(folder: Path) -> None:
     from ciuic_trainer.train.__main__ import exit_immediately
 
-    rank, leaving = Rank(folder), threading.Event()
-    atexit.register(leaving.set)
+    rank, exiting = Rank(folder), threading.Event()
+    atexit.register(exiting.set)
 
-    def take_longer_than_leaving() -> None:
-        leaving.wait()
+    def delay_past_exit() -> None:
+        exiting.wait()
         hashlib.pbkdf2_hmac("sha256", b"", b"", 2_000_000)
 
-    before_each_checksum(take_longer_than_leaving)
+    before_each_checksum(delay_past_exit)
     rank.step(1)
     exit_immediately(0)
 
 
-def is_killed(folder: Path) -> None:
+def kill_during_commit(folder: Path) -> None:
     rank = Rank(folder)
     rank.step(1, final=True)
     before_each_checksum(lambda: os.kill(os.getpid(), signal.SIGKILL))
     rank.step(2, final=True)
 
 
-@pytest.mark.parametrize(("end", "code"), [(leaves, 0), (is_killed, -signal.SIGKILL)])
+@pytest.mark.parametrize(("end", "code"), [(exit_during_commit, 0), (kill_during_commit, -signal.SIGKILL)])
 def test_exit_during_the_checksum_leaves_only_complete_snapshots(
     context: ForkServerContext, tmp_path: Path, end: Callable[[Path], None], code: int
 ) -> None:
@@ -139,4 +139,4 @@ def test_exit_during_the_checksum_leaves_only_complete_snapshots(
     process.start()
     process.join()
     assert process.exitcode == code
-    assert held(tmp_path) == [1]
+    assert list_snapshot_steps(tmp_path) == [1]

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.component
 
 DISK = {"device": "nvme", "nvme_path": tempfile.gettempdir()}
 STEPS, MIDDLE = 8, 4
-LITTLE: dict[str, Any] = {
+SHORT_RUN: dict[str, Any] = {
     "steps": STEPS,
     "gradientAccumulation": 1,
     "accumulation": {},
@@ -35,8 +35,8 @@ LITTLE: dict[str, Any] = {
 
 def print_engine() -> None:
     """Print an ENGINE line with DeepSpeed's effective configuration."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
         from deepspeed.utils import z3_leaf_module
@@ -44,11 +44,13 @@ def print_engine() -> None:
         adapter = build(*arguments)
         engine = adapter.wrapped
 
-        def place(offload: Any) -> str | None:
+        def offload_device(offload: Any) -> str | None:
             return str(getattr(offload.device, "value", offload.device)) if offload else None
 
         zero, optimizer = engine._config.zero_config, engine.optimizer
-        files = re.findall(rf"^(\w+)-(\w+) rw-s .* {tempfile.gettempdir()}/\S+ \(deleted\)$", maps(), re.MULTILINE)
+        files = re.findall(
+            rf"^(\w+)-(\w+) rw-s .* {tempfile.gettempdir()}/\S+ \(deleted\)$", read_memory_maps(), re.MULTILINE
+        )
         print(
             "\nENGINE",
             json.dumps(
@@ -57,8 +59,8 @@ def print_engine() -> None:
                     "fp16": engine.fp16_enabled(),
                     "bf16": engine.bfloat16_enabled(),
                     "loss_scale": scale_settings(optimizer.loss_scaler),
-                    "offload_param": place(zero.offload_param),
-                    "offload_optimizer": place(zero.offload_optimizer),
+                    "offload_param": offload_device(zero.offload_param),
+                    "offload_optimizer": offload_device(zero.offload_optimizer),
                     "overlap_comm": zero.overlap_comm,
                     "contiguous_gradients": zero.contiguous_gradients,
                     "reduce_bucket_size": zero.reduce_bucket_size,
@@ -73,10 +75,10 @@ def print_engine() -> None:
         )
         return adapter
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
 
 
-def maps() -> str:
+def read_memory_maps() -> str:
     return Path("/proc/self/maps").read_text()
 
 
@@ -86,10 +88,10 @@ def scale_settings(scaler: Any) -> dict[str, float]:
     return {name: getattr(scaler, name) for name in names if hasattr(scaler, name)}
 
 
-def engine_of(attempt: Attempt) -> dict[str, Any]:
+def read_engine_config(attempt: Attempt) -> dict[str, Any]:
     """Parse the ENGINE line from the output of rank 0."""
-    found: dict[str, Any] = json.loads(re.findall(r"^ENGINE (.*)$", attempt.output(0), re.MULTILINE)[0])
-    return found
+    config: dict[str, Any] = json.loads(re.findall(r"^ENGINE (.*)$", attempt.output(0), re.MULTILINE)[0])
+    return config
 
 
 @pytest.mark.parametrize(
@@ -137,7 +139,7 @@ def test_configuration_trains_and_resumes_exactly(
     remark: str,
     device: Callable[..., None],
 ) -> None:
-    fields = training(data, deepspeed=block, **LITTLE)
+    fields = training(data, deepspeed=block, **SHORT_RUN)
     with job(context, tmp_path, fields, memory_every=MIDDLE, patch=device) as running:
         attempt = running.start(1, patch=partial(device, print_engine))
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -145,20 +147,20 @@ def test_configuration_trains_and_resumes_exactly(
         assert resumed.wait() == (0, 0), resumed.outputs()
     (start,) = attempt.records("start")
     assert ("fp8" in start["precision"]) == (device is with_fp8)
-    found = engine_of(attempt)
-    assert found == found | facts
-    assert found["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
-    assert (found["kept_gathered"] > 0) == (block is FP16_BLOCK)
+    config = read_engine_config(attempt)
+    assert config == config | facts
+    assert config["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
+    assert (config["kept_gathered"] > 0) == (block is FP16_BLOCK)
     assert [record["message"].startswith(remark) for record in attempt.records("warning")] == [True] * bool(remark)
     needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
-    assert found["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
+    assert config["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()
     assert losses[1] - losses[STEPS] > 0.1
     assert resumed.losses() == {step: loss for step, loss in losses.items() if step > MIDDLE}
     assert attempt.records("guard") == []
 
 
-def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
+def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     """Return the settings of the loss scaler that DeepSpeed builds from an fp16 configuration."""
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
@@ -170,12 +172,12 @@ def scaler_of(fp16: dict[str, float]) -> dict[str, float]:
     fields = Training.model_validate(
         {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
     ).with_deepspeed_overrides()
-    handed = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
-    assert not handed["bf16"]["enabled"]
-    found = DeepSpeedFP16Config(**handed["fp16"])
-    assert found.enabled
+    deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
+    assert not deepspeed_config["bf16"]["enabled"]
+    config = DeepSpeedFP16Config(**deepspeed_config["fp16"])
+    assert config.enabled
     return scale_settings(
-        CreateLossScaler(torch.half, found.loss_scale, found.loss_scale == 0, found.dynamic_loss_scale_args())
+        CreateLossScaler(torch.half, config.loss_scale, config.loss_scale == 0, config.dynamic_loss_scale_args())
     )
 
 
@@ -188,9 +190,9 @@ def test_loss_scale_settings_are_applied(context: ForkServerContext) -> None:
         "hysteresis": 3,
         "min_loss_scale": 4,
     }
-    wanted = {"cur_scale": 2.0**12, "scale_window": 500, "delayed_shift": 3, "min_scale": 4}
-    assert call(context, scaler_of, dynamic) == wanted
-    assert call(context, scaler_of, {"loss_scale": 128}) == {"cur_scale": 128}
+    expected = {"cur_scale": 2.0**12, "scale_window": 500, "delayed_shift": 3, "min_scale": 4}
+    assert call(context, build_scaler_settings, dynamic) == expected
+    assert call(context, build_scaler_settings, {"loss_scale": 128}) == {"cur_scale": 128}
 
 
 def scales_after_a_change() -> list[float]:
@@ -201,8 +203,8 @@ def scales_after_a_change() -> list[float]:
     from ciuic_trainer.train.engine.adapter import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
-        found = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}
-        dynamic = CreateLossScaler(torch.half, 0, True, found | {"consecutive_hysteresis": False})
+        config = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}
+        dynamic = CreateLossScaler(torch.half, 0, True, config | {"consecutive_hysteresis": False})
         return [
             dynamic,
             CreateLossScaler(torch.bfloat16, 0, False, None),
@@ -226,27 +228,30 @@ def test_overflow_lowers_the_scale_without_triggering_the_guards(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     scale = {"hysteresis": 1, "loss_scale_window": 4, "initial_scale_power": 24, "min_loss_scale": 2}
-    fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
+    fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **SHORT_RUN)
     with job(context, tmp_path, fields, memory_every=2, patch=with_fp16) as running:
         attempt = running.start(1, patch=partial(with_fp16, print_engine))
         assert attempt.wait() == (0, 0), attempt.outputs()
-        asked = {"cur_scale": 2**24, "scale_window": 4, "delayed_shift": 1, "min_scale": 2}
-        assert engine_of(attempt)["loss_scale"] == asked
+        expected = {"cur_scale": 2**24, "scale_window": 4, "delayed_shift": 1, "min_scale": 2}
+        assert read_engine_config(attempt)["loss_scale"] == expected
         applied = [record["applied"] for record in attempt.records("step")]
         assert not applied[0] and True in applied
         assert "SKIPPED: Overflow" in attempt.output(0) and attempt.records("guard") == []
-        middle = min(held.checkpoint for held in running.held(0))
+        middle = min(snapshot.checkpoint for snapshot in running.held(0))
         resumed = running.start(2, restore=middle)
         assert resumed.wait() == (0, 0), resumed.outputs()
     records = {record["step"]: (record["loss"], record["applied"]) for record in attempt.records("step")}
-    again = {record["step"]: (record["loss"], record["applied"]) for record in resumed.records("step")}
-    assert again.items() <= records.items() and {applied for _, applied in again.values()} == {True, False}
+    resumed_records = {record["step"]: (record["loss"], record["applied"]) for record in resumed.records("step")}
+    assert resumed_records.items() <= records.items() and {applied for _, applied in resumed_records.values()} == {
+        True,
+        False,
+    }
 
 
 def test_loss_scale_increase_does_not_halve_gradients(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """By default, DeepSpeed raises the scale before it unscales the gradients."""
     scale = {"hysteresis": 1, "loss_scale_window": 2, "initial_scale_power": 4}
-    fields = training(data, gradientClipping=0, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
+    fields = training(data, gradientClipping=0, deepspeed={"fp16": {"enabled": True, **scale}}, **SHORT_RUN)
     with job(context, tmp_path, fields, patch=with_fp16) as running:
         attempt = running.start(1, patch=partial(with_fp16, print_clipped_norms))
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -264,7 +269,7 @@ def test_overflows_at_the_lowest_scale_are_bad_steps(
     context: ForkServerContext, data: Path, tmp_path: Path, scale: dict[str, float], final_scale: int
 ) -> None:
     """Otherwise every step would be skipped, and the job would succeed with its initial weights."""
-    fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **LITTLE)
+    fields = training(data, deepspeed={"fp16": {"enabled": True, **scale}}, **SHORT_RUN)
     faults = dict.fromkeys(range(3, STEPS + 1), "gradient")
     with job(context, tmp_path, fields, patch=with_fp16) as running:
         attempt = running.start(1, patch=partial(with_fp16, partial(inject_at_steps, faults)))
@@ -272,5 +277,5 @@ def test_overflows_at_the_lowest_scale_are_bad_steps(
     bad = [(record["step"], record["verdict"]) for record in attempt.records("guard")]
     first = 3 if "loss_scale" in scale else 4
     assert bad == [(step, "GradientNotFinite") for step in range(first, first + 3)]
-    where = f"the gradient of {POISONED_PARAMETER} under a loss scale of {final_scale}"
-    assert f"steps {first} to {first + 2} were all skipped" in attempt.output(0) and where in attempt.output(0)
+    location = f"the gradient of {POISONED_PARAMETER} under a loss scale of {final_scale}"
+    assert f"steps {first} to {first + 2} were all skipped" in attempt.output(0) and location in attempt.output(0)

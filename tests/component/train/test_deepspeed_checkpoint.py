@@ -13,13 +13,15 @@ from ciuic_trainer.commands.errors import ExportError
 pytestmark = pytest.mark.component
 
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_{}_mp_rank_00_optim_states.pt"
-STRETCHES = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]
+PARTITIONS = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]
 """The flat partitions of two ranks hold a three-element parameter, one padding element and a two-element parameter."""
 
 
-def write(folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], object] = lambda *_: None) -> Path:
+def write_checkpoint(
+    folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], object] = lambda *_: None
+) -> Path:
     """Write a ZeRO stage 2 checkpoint. `change` can modify the model state and each rank's optimizer state."""
-    for rank, values in enumerate(STRETCHES):
+    for rank, values in enumerate(PARTITIONS):
         model = {
             "param_shapes": [{"long": torch.Size([3]), "short": torch.Size([2, 1])}],
             "dp_world_size": 2,
@@ -43,7 +45,7 @@ def write(folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], objec
 
 
 def test_ranks_hold_their_part_of_each_parameter(tmp_path: Path) -> None:
-    saved = DeepSpeedCheckpoint(write(tmp_path))
+    saved = DeepSpeedCheckpoint(write_checkpoint(tmp_path))
     first, second = saved.read_tensors(0), saved.read_tensors(1)
     assert first["parameters.0"].tolist() == [1, 2, 4] and second["parameters.0"].tolist() == [3, 0, 5]
     assert first["exp_avg.0"].tolist() == [10, 20, 40] and second["exp_avg_sq.0"].tolist() == [9, 0, 25]
@@ -57,7 +59,7 @@ def without_padding(_: dict[str, Any], optimizer: dict[str, Any]) -> None:
 
 
 def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
-    saved = DeepSpeedCheckpoint(write(tmp_path, without_padding))
+    saved = DeepSpeedCheckpoint(write_checkpoint(tmp_path, without_padding))
     assert saved.read_tensors(0)["parameters.0"].tolist() == [1, 2, 0]
 
 
@@ -82,19 +84,19 @@ def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
 )
 def test_missing_state_is_reported(tmp_path: Path, change: Callable[..., object], sentence: str) -> None:
     with pytest.raises(ExportError, match=sentence):
-        DeepSpeedCheckpoint(write(tmp_path, change)).read_tensors(0)
+        DeepSpeedCheckpoint(write_checkpoint(tmp_path, change)).read_tensors(0)
 
 
 def test_files_of_two_runs_are_not_mixed(tmp_path: Path) -> None:
-    saved = write(tmp_path)
+    saved = write_checkpoint(tmp_path)
     (saved / f"bf16_{OPTIMIZER.format(1)}").touch()
     with pytest.raises(ExportError, match="are of two runs"):
         DeepSpeedCheckpoint(saved).read_tensors(0)
 
 
 def test_truncated_file_is_reported(tmp_path: Path) -> None:
-    saved = write(tmp_path)
-    cut = saved / OPTIMIZER.format(0)
-    cut.write_bytes(cut.read_bytes()[:100])
-    with pytest.raises(ExportError, match=f"{cut.name} can not be read"):
+    saved = write_checkpoint(tmp_path)
+    truncated = saved / OPTIMIZER.format(0)
+    truncated.write_bytes(truncated.read_bytes()[:100])
+    with pytest.raises(ExportError, match=f"{truncated.name} can not be read"):
         DeepSpeedCheckpoint(saved).read_tensors(0)

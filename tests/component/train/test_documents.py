@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.model import Model, ScoringFunc
-from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import call, job
 
 pytestmark = pytest.mark.component
 
 END = 0
-NEIGHBOURS = ([5, 6, 7, END], [8, 9, END, END], [3, 3, 3, 3])
+PREFIXES = ([5, 6, 7, END], [8, 9, END, END], [3, 3, 3, 3])
 """The last prefix has no end token, so it is part of the following document."""
 DOCUMENT = [11, 12, 13, 14, 15, END, 21, 22, 23]
 
 
-def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
+def compute_document_losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
     """Return the document's per-token losses after each prefix."""
     import torch
     from torch.nn.functional import cross_entropy
@@ -33,28 +33,28 @@ def losses(scoring_func: ScoringFunc, separated: bool) -> list[list[float]]:
         torch.nn.init.normal_(parameter, std=0.2)
     if separated:
         isolate_documents(model, END)
-    tokens = torch.tensor([neighbour + DOCUMENT for neighbour in NEIGHBOURS])
+    tokens = torch.tensor([prefix + DOCUMENT for prefix in PREFIXES])
     with torch.no_grad():
         logits = model(input_ids=tokens[:, :-1], use_cache=False).logits
-    each = cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="none")
-    found: list[list[float]] = each.reshape(len(NEIGHBOURS), -1)[:, len(NEIGHBOURS[0]) :].tolist()
-    return found
+    token_losses = cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="none")
+    document_losses: list[list[float]] = token_losses.reshape(len(PREFIXES), -1)[:, len(PREFIXES[0]) :].tolist()
+    return document_losses
 
 
 @pytest.mark.parametrize("scoring_func", ScoringFunc)
 def test_preceding_document_does_not_affect_the_loss(context: ForkServerContext, scoring_func: ScoringFunc) -> None:
-    first, second, joined = call(context, losses, scoring_func, True)
+    first, second, joined = call(context, compute_document_losses, scoring_func, True)
     assert first == pytest.approx(second, abs=1e-5)
     assert joined[:5] != pytest.approx(first[:5], abs=1e-2), "a prefix without an end token is visible"
     assert joined[6:] == pytest.approx(first[6:], abs=1e-5), "the next document is isolated again"
 
 
 def test_preceding_document_affects_the_loss_without_isolation(context: ForkServerContext) -> None:
-    first, second, _ = call(context, losses, ScoringFunc.SIGMOID, False)
+    first, second, _ = call(context, compute_document_losses, ScoringFunc.SIGMOID, False)
     assert first != pytest.approx(second, abs=1e-2)
 
 
-def places() -> list[list[int]]:
+def compute_example_positions() -> list[list[int]]:
     import torch
 
     from ciuic_trainer.train.model.document_mask import compute_position_ids
@@ -65,7 +65,7 @@ def places() -> list[list[int]]:
 
 
 def test_positions_restart_at_each_document(context: ForkServerContext) -> None:
-    assert call(context, places) == [[0, 1, 2, 0, 1, 0, 0, 1], [0, 0, 1, 2, 3, 4, 5, 6]]
+    assert call(context, compute_example_positions) == [[0, 1, 2, 0, 1, 0, 0, 1], [0, 0, 1, 2, 3, 4, 5, 6]]
 
 
 MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
@@ -81,7 +81,7 @@ MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
 
 def test_model_without_document_isolation_is_rejected(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     model = {"config": MASKS_WITHOUT_POSITIONS, "parameters": 250_000}
-    with job(context, tmp_path, training(data, model=model, **LITTLE | {"steps": 1})) as running:
+    with job(context, tmp_path, training(data, model=model, **SHORT_RUN | {"steps": 1})) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
     for rank in (0, 1):

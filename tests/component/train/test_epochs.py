@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.train.data.dataset import Split
-from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import shard_bytes, training
 from tests.component.train.test_world_size import Run
 from tests.support.processes.ranks import call, job
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.component
 SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
 
 
-def generator(epoch: int, rank: int) -> bytes:
+def get_epoch_rng_state(epoch: int, rank: int) -> bytes:
     """Return PyTorch's RNG state at the start of an epoch."""
     import torch
 
@@ -36,18 +36,20 @@ def test_generators_are_reseeded_at_each_epoch(context: ForkServerContext, tmp_p
     samples = (manifest.tokens(Split.TRAIN) - 1) // LENGTH
     steps = samples // SAMPLES_PER_STEP + 1  # The last step enters the second epoch.
     assert 1 < steps < 10
-    fields = training(tmp_path / "tokens", seed=SEED, sequenceLength=LENGTH, **LITTLE | {"steps": steps})
+    fields = training(tmp_path / "tokens", seed=SEED, sequenceLength=LENGTH, **SHORT_RUN | {"steps": steps})
     run = Run(s3, context, tmp_path / "tokens", tmp_path)
     with job(context, tmp_path / "two", fields, memory_every=steps) as running:
         attempt = run.start(running)
         assert attempt.wait() == (0, 0), attempt.outputs()
-        found = [shard_bytes(running, rank, "rng.torch") for rank in (0, 1)]
+        rng_states = [shard_bytes(running, rank, "rng.torch") for rank in (0, 1)]
         saved = run.upload(running, running.newest())
-    assert found == [call(context, generator, 1, rank) for rank in (0, 1)]
-    assert len({*found, call(context, generator, 0, 0), call(context, generator, 0, 1)}) == 4
-    with job(context, tmp_path / "one", fields | {"steps": steps + 1}, world_size=1, memory_every=steps + 1) as alone:
-        resumed = run.start(alone, saved)
+    assert rng_states == [call(context, get_epoch_rng_state, 1, rank) for rank in (0, 1)]
+    assert len({*rng_states, call(context, get_epoch_rng_state, 0, 0), call(context, get_epoch_rng_state, 0, 1)}) == 4
+    with job(
+        context, tmp_path / "one", fields | {"steps": steps + 1}, world_size=1, memory_every=steps + 1
+    ) as single_rank:
+        resumed = run.start(single_rank, saved)
         assert resumed.wait() == (0,), resumed.outputs()
-        assert shard_bytes(alone, 0, "rng.torch") == found[0], (
+        assert shard_bytes(single_rank, 0, "rng.torch") == rng_states[0], (
             "after resharding, the RNG is seeded for the current epoch"
         )

@@ -21,52 +21,52 @@ from ciuic_trainer.train.model.moe_balance import ExpertBalance, compute_balance
 
 pytestmark = pytest.mark.component
 
-SAMPLES, TOKENS, EXPERTS, CHOSEN = 3, 16, 8, 2
+SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
 
 
-def router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
+def make_skewed_router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
     """Return a router that favors the first experts, and an input of shape (tokens, hidden_size)."""
     torch.manual_seed(0)
     config = build_transformers_config(Model(scoring_func=scoring_func), TOKENS)
-    made = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
+    gate = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
     hidden = torch.randn(SAMPLES * TOKENS, config.hidden_size) + 1
-    torch.nn.init.normal_(made.weight, std=0.05)
-    made.weight.data += torch.linspace(0.03, -0.03, EXPERTS).unsqueeze(1)
+    torch.nn.init.normal_(gate.weight, std=0.05)
+    gate.weight.data += torch.linspace(0.03, -0.03, EXPERTS).unsqueeze(1)
     if scoring_func is ScoringFunc.SIGMOID:
-        torch.nn.init.normal_(made.e_score_correction_bias)
-    return made, hidden
+        torch.nn.init.normal_(gate.e_score_correction_bias)
+    return gate, hidden
 
 
-def of_v2(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
+def reference_v2_loss(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
     """Compute equations 23 to 25 of the DeepSeek-V2 paper for one sequence, without the coefficient."""
     scores = logits.softmax(dim=1)
     total = torch.zeros(())
     for i in range(EXPERTS):
-        f = EXPERTS / (CHOSEN * TOKENS) * sum(int(i in chosen[t].tolist()) for t in range(TOKENS))
+        f = EXPERTS / (TOP_K * TOKENS) * sum(int(i in chosen[t].tolist()) for t in range(TOKENS))
         total = total + f * sum(scores[t, i] for t in range(TOKENS)) / TOKENS
     return total
 
 
-def of_v2_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
+def reference_v2_loss_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
     """Add equations 26 to 31 of the DeepSeek-V2 paper, with coefficients relative to the expert-level one."""
     scores, half = logits.softmax(dim=1), EXPERTS // 2
-    most = 1  # The tiny model routes each token to one of two groups.
-    total = of_v2(logits, chosen)
+    max_devices = 1  # The tiny model routes each token to one of two groups.
+    total = reference_v2_loss(logits, chosen)
     for device in (range(half), range(half, EXPERTS)):
-        f = [EXPERTS / (CHOSEN * TOKENS) * sum(int(i in row) for row in chosen.tolist()) for i in device]
-        sent = 2 / (most * TOKENS) * sum(any(i in row for i in device) for row in chosen.tolist())
+        f = [EXPERTS / (TOP_K * TOKENS) * sum(int(i in row) for row in chosen.tolist()) for i in device]
+        sent = 2 / (max_devices * TOKENS) * sum(any(i in row for i in device) for row in chosen.tolist())
         share = sum(scores[t, i] for t in range(TOKENS) for i in device) / TOKENS
         total = total + (0.05 * sum(f) / half + 0.02 * sent) / 0.003 * share
     return total
 
 
-def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
+def reference_v3_loss(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
     """Compute equations 17 to 20 of the DeepSeek-V3 paper for one sequence, without the coefficient."""
     scores = logits.sigmoid()
     total = torch.zeros(())
     for i in range(EXPERTS):
-        among = [float(scores[t, i]) in sorted(scores[t].tolist())[-CHOSEN:] for t in range(TOKENS)]
-        f = EXPERTS / (CHOSEN * TOKENS) * sum(among)
+        among = [float(scores[t, i]) in sorted(scores[t].tolist())[-TOP_K:] for t in range(TOKENS)]
+        f = EXPERTS / (TOP_K * TOKENS) * sum(among)
         total = total + f * sum(scores[t, i] / scores[t].sum() for t in range(TOKENS)) / TOKENS
     return total
 
@@ -74,37 +74,39 @@ def of_v3(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize(
     ("scoring_func", "devices", "paper"),
     [
-        (ScoringFunc.SOFTMAX, 1, of_v2),
-        (ScoringFunc.SOFTMAX, 2, of_v2_on_two_devices),
-        (ScoringFunc.SIGMOID, 1, of_v3),
-        (ScoringFunc.SIGMOID, 2, of_v3),
+        (ScoringFunc.SOFTMAX, 1, reference_v2_loss),
+        (ScoringFunc.SOFTMAX, 2, reference_v2_loss_on_two_devices),
+        (ScoringFunc.SIGMOID, 1, reference_v3_loss),
+        (ScoringFunc.SIGMOID, 2, reference_v3_loss),
     ],
 )
 def test_balance_loss_matches_the_paper(
     scoring_func: ScoringFunc, devices: int, paper: Callable[..., torch.Tensor]
 ) -> None:
-    made, hidden = router(scoring_func)
-    logits, _, chosen = made(hidden)
-    ours = compute_balance_loss(made, logits, chosen, SAMPLES, devices)
-    theirs = sum((paper(*one) for one in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(()))
-    torch.testing.assert_close(ours, theirs, rtol=1e-6, atol=0)
-    gradients = [torch.autograd.grad(loss, made.weight, retain_graph=True)[0] for loss in (ours, theirs)]
+    gate, hidden = make_skewed_router(scoring_func)
+    logits, _, chosen = gate(hidden)
+    actual = compute_balance_loss(gate, logits, chosen, SAMPLES, devices)
+    expected = sum(
+        (paper(*sample) for sample in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(())
+    )
+    torch.testing.assert_close(actual, expected, rtol=1e-6, atol=0)
+    gradients = [torch.autograd.grad(loss, gate.weight, retain_graph=True)[0] for loss in (actual, expected)]
     assert float(gradients[1].abs().max()) > 0.01
     torch.testing.assert_close(gradients[0], gradients[1], rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("scoring_func", ScoringFunc)
 def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
-    made, hidden = router(scoring_func)
+    gate, hidden = make_skewed_router(scoring_func)
     if scoring_func is ScoringFunc.SIGMOID:
-        torch.nn.init.zeros_(made.e_score_correction_bias)
+        torch.nn.init.zeros_(gate.e_score_correction_bias)
     busiest = []
-    optimizer = torch.optim.SGD(made.parameters(), lr=0.02)
+    optimizer = torch.optim.SGD(gate.parameters(), lr=0.02)
     for _ in range(100):
-        logits, _, chosen = made(hidden)
+        logits, _, chosen = gate(hidden)
         busiest.append(int(torch.bincount(chosen.flatten()).max()) * EXPERTS / chosen.numel())
         optimizer.zero_grad()
-        loss: Any = compute_balance_loss(made, logits, chosen, SAMPLES) / SAMPLES
+        loss: Any = compute_balance_loss(gate, logits, chosen, SAMPLES) / SAMPLES
         loss.backward()
         optimizer.step()
     assert busiest[0] > 2 and busiest[-1] < 1.5, busiest
@@ -113,8 +115,8 @@ def test_a_skewed_router_becomes_more_even(scoring_func: ScoringFunc) -> None:
 def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     sizes = {"vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
     experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8, "num_key_value_heads": 2}
-    asked = {"output_router_logits": True, "router_aux_loss_coef": 0.5}
-    config = {"model_type": "qwen3_moe", **sizes, **experts, **asked}
+    options = {"output_router_logits": True, "router_aux_loss_coef": 0.5}
+    config = {"model_type": "qwen3_moe", **sizes, **experts, **options}
     training = Training.model_validate({"steps": 1, "model": {"config": config, "parameters": 99999}})
     model = build_model(build_transformers_config(training.model, TOKENS))
     for parameter in model.parameters():
@@ -123,9 +125,9 @@ def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     tokens = torch.randint(64, (SAMPLES, TOKENS + 1))
     with balance.forward():
         language = compute_loss_sum(model, tokens)
-    theirs = model(input_ids=tokens[:, :-1], labels=tokens[:, :-1], shift_labels=tokens[:, 1:].contiguous()).loss
-    ours = (language + balance.take_loss()) / (SAMPLES * TOKENS)
-    assert ours.item() == pytest.approx(theirs.item(), rel=1e-5) and ours > language / (SAMPLES * TOKENS) + 0.1
+    expected = model(input_ids=tokens[:, :-1], labels=tokens[:, :-1], shift_labels=tokens[:, 1:].contiguous()).loss
+    actual = (language + balance.take_loss()) / (SAMPLES * TOKENS)
+    assert actual.item() == pytest.approx(expected.item(), rel=1e-5) and actual > language / (SAMPLES * TOKENS) + 0.1
 
 
 def test_presets_default_to_their_published_coefficient() -> None:
@@ -156,9 +158,9 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         torch.nn.init.normal_(parameter, std=0.1)
     if not recomputed:
         model.gradient_checkpointing_disable()
-    name, asked = next(iter(find_biased_routers(model).items()))
+    name, gate = next(iter(find_biased_routers(model).items()))
     runs: list[torch.Tensor] = []
-    asked.register_forward_hook(lambda _router, _inputs, outputs: runs.append(outputs[2].flatten()))
+    gate.register_forward_hook(lambda _router, _inputs, outputs: runs.append(outputs[2].flatten()))
     balance = ExpertBalance(model, training, torch.device("cpu"))
 
     def step() -> torch.Tensor:
@@ -175,11 +177,11 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         return chosen
 
     for applied in (True, False):
-        before, chosen = asked.e_score_correction_bias.clone(), step()
-        assert int(chosen.sum()) == 2 * SAMPLES * TOKENS * CHOSEN
+        before, chosen = gate.e_score_correction_bias.clone(), step()
+        assert int(chosen.sum()) == 2 * SAMPLES * TOKENS * TOP_K
         assert balance.token_counts()[name] == chosen.tolist()
         balance.update(applied=applied)
-        moved = asked.e_score_correction_bias - before
-        more_than_its_share = torch.sign(chosen - chosen.float().mean())
-        assert len(set(more_than_its_share.tolist())) > 1
-        torch.testing.assert_close(moved, -training.model.bias_update_rate * applied * more_than_its_share)
+        moved = gate.e_score_correction_bias - before
+        overload_sign = torch.sign(chosen - chosen.float().mean())
+        assert len(set(overload_sign.tolist())) > 1
+        torch.testing.assert_close(moved, -training.model.bias_update_rate * applied * overload_sign)

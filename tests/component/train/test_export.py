@@ -27,20 +27,20 @@ pytestmark = pytest.mark.component
 def test_parameters_get_hugging_face_names(dtype: torch.dtype) -> None:
     weights = Weights(parse_shard(memoryview(bytearray(shard(CheckpointId(60, 1), 0, 1)))))
     assert weights.count_parameters() == 3 + 60 + 30
-    found = dict(weights.iter_tensors(dtype, separate_experts=True))
+    tensors = dict(weights.iter_tensors(dtype, separate_experts=True))
 
-    def of(name: str) -> torch.Tensor:
+    def expected_tensor(name: str) -> torch.Tensor:
         return torch.from_numpy(whole("parameters", name, SHAPES[name])).to(dtype)
 
-    assert torch.equal(found[NORM], of(NORM))
-    assert found[BIAS].tolist() == [0.5, -0.5]
+    assert torch.equal(tensors[NORM], expected_tensor(NORM))
+    assert tensors[BIAS].tolist() == [0.5, -0.5]
     prefix = "model.layers.1.mlp.experts"
     for expert in range(EXPERTS):
-        gate, up = found[f"{prefix}.{expert}.gate_proj.weight"], found[f"{prefix}.{expert}.up_proj.weight"]
-        assert torch.equal(torch.cat([gate, up]), of(GATE_UP)[expert])
-        assert torch.equal(found[f"{prefix}.{expert}.down_proj.weight"], of(DOWN)[expert])
-    assert len(found) == 2 + 3 * EXPERTS
-    assert torch.equal(dict(weights.iter_tensors(dtype, separate_experts=False))[GATE_UP], of(GATE_UP))
+        gate, up = tensors[f"{prefix}.{expert}.gate_proj.weight"], tensors[f"{prefix}.{expert}.up_proj.weight"]
+        assert torch.equal(torch.cat([gate, up]), expected_tensor(GATE_UP)[expert])
+        assert torch.equal(tensors[f"{prefix}.{expert}.down_proj.weight"], expected_tensor(DOWN)[expert])
+    assert len(tensors) == 2 + 3 * EXPERTS
+    assert torch.equal(dict(weights.iter_tensors(dtype, separate_experts=False))[GATE_UP], expected_tensor(GATE_UP))
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("qwen3_moe", True), ("mixtral", False), ("llama", False)])
@@ -52,9 +52,9 @@ def test_transformers_loads_the_exported_experts(tmp_path: Path, model_type: str
     assert has_separate_experts(model) is single
     built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16))
     tensors = [
-        one
+        tensor
         for name, value in built.state_dict().items()
-        for one in (_split_experts(name, value) if single else [NamedTensor(name, value)])
+        for tensor in (_split_experts(name, value) if single else [NamedTensor(name, value)])
     ]
     write_weights(tmp_path, tensors, lambda size: None)
     built.config.save_pretrained(tmp_path)

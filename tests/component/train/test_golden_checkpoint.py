@@ -13,7 +13,7 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_trainer.agent.checkpoints import pod_tier
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
 from ciuic_trainer.storage.s3 import Store
-from tests.component.train.test_training import bring
+from tests.component.train.test_training import install_shards
 from tests.support.golden_checkpoint import CHECKPOINT, NEXT_CURSORS, NEXT_LOSSES, RUN_DIRECTORY, training_spec
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import Gateway
@@ -56,7 +56,7 @@ def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_p
     files = sorted(RUN_DIRECTORY.glob("steps/*/rank-?????"))
     shards = [bytearray(file.read_bytes().replace(b"consumed_samples", b"samples_consumed")) for file in files]
     with job(context, tmp_path, training_spec()) as running:
-        bring(running, CHECKPOINT, shards)
+        install_shards(running, CHECKPOINT, shards)
         attempt = running.start(3, restore=CHECKPOINT)
         assert attempt.wait() == (1, 1), attempt.outputs()
     assert "missing field `$.consumed_samples`" in attempt.output(0)

@@ -10,7 +10,7 @@ from tests.support.processes.ranks import call
 pytestmark = pytest.mark.component
 
 
-def decays() -> dict[str, float]:
+def collect_weight_decays() -> dict[str, float]:
     """Return the weight decay of each parameter of a linear layer and a norm."""
     import torch
 
@@ -25,10 +25,15 @@ def decays() -> dict[str, float]:
 
 
 def test_matrices_decay_and_vectors_do_not(context: ForkServerContext) -> None:
-    assert call(context, decays) == {"linear.weight": 0.25, "linear.bias": 0.0, "norm.weight": 0.0, "norm.bias": 0.0}
+    assert call(context, collect_weight_decays) == {
+        "linear.weight": 0.25,
+        "linear.bias": 0.0,
+        "norm.weight": 0.0,
+        "norm.bias": 0.0,
+    }
 
 
-def warmups() -> dict[str, float]:
+def collect_warmup_steps() -> dict[str, float]:
     """Return the warm-up steps of each parameter of a three-layer model."""
     import torch
 
@@ -38,23 +43,23 @@ def warmups() -> dict[str, float]:
     model = torch.nn.Module()
     for name in names:
         *path, last = name.split(".")
-        within = model
+        parent = model
         for part in path:
-            if not hasattr(within, part):
-                within.add_module(part, torch.nn.Module())
-            within = getattr(within, part)
-        within.register_parameter(last, torch.nn.Parameter(torch.zeros(2)))
+            if not hasattr(parent, part):
+                parent.add_module(part, torch.nn.Module())
+            parent = getattr(parent, part)
+        parent.register_parameter(last, torch.nn.Parameter(torch.zeros(2)))
     for parameter in model.parameters():
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     rate = {"warmupSteps": 30, "warmup": "LayerWise"}
-    found = {id(parameter): name for name, parameter in model.named_parameters()}
+    names_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
     groups = build_parameter_groups(model, Training.model_validate({"steps": 99, "learningRate": rate}))
-    return {found[id(parameter)]: group["warmup"] for group in groups for parameter in group["params"]}
+    return {names_by_id[id(parameter)]: group["warmup"] for group in groups for parameter in group["params"]}
 
 
 def test_later_layers_warm_up_longer(context: ForkServerContext) -> None:
     norms = {f"layers.{number}.norm": 10.0 * (number + 1) for number in range(3)}
-    assert call(context, warmups) == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
+    assert call(context, collect_warmup_steps) == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
 
 
 def test_layers_are_assigned_regardless_of_naming() -> None:

@@ -60,11 +60,11 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def said(attempt: Attempt, text: str) -> list[str]:
+def find_log_lines(attempt: Attempt, text: str) -> list[str]:
     return [line for line in attempt.output(0).splitlines() if text in line and not line.startswith("{")]
 
 
-def all_of(receiver: socket.socket) -> list[messages.RankMessage]:
+def receive_all(receiver: socket.socket) -> list[messages.RankMessage]:
     """Return all messages that the ranks have sent."""
     received = []
     with receiver:
@@ -104,7 +104,7 @@ def poisoned(
         attempt = running.start(1)
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (0, 0), attempt.outputs()
-        yield running, attempt, samples, all_of(receiver)
+        yield running, attempt, samples, receive_all(receiver)
 
 
 def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
@@ -117,7 +117,7 @@ def test_poisoned_sample_is_skipped_once_and_reported(poisoned: Any) -> None:
     assert [step for step, done in applied.items() if not done] == [BAD_STEP]
     progress = ProgressReader(attempt.envs[0].progress_file).read()
     assert progress is not None and progress.skipped_steps == 1, "the status and metrics use this count"
-    (line,) = said(attempt, "was skipped on all ranks")
+    (line,) = find_log_lines(attempt, "was skipped on all ranks")
     assert POISONED_MODULE in line and str(samples) in line
     records = [message for message in received if isinstance(message, messages.RankWarning)]
     assert [(message.rank, message.reason) for message in records] == [(0, "StepSkipped")]
@@ -148,22 +148,22 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
     with job(context, tmp_path, fields, memory_every=11) as running:
         attempt = running.start(1, patch=partial(inject_at_steps, faults))
         assert attempt.wait() == (1, 1), attempt.outputs()
-        found = guard_records(attempt)
-        wanted = [(3, "GradientNotFinite"), (8, "GradientSpike")]
-        wanted += [(13, "GradientNotFinite"), (14, "LossSpike"), (15, "GradientNotFinite")]
-        assert [(record["step"], record["verdict"]) for record in found] == wanted
-        where = f"the gradient of {POISONED_PARAMETER}"
-        assert [record["first_nonfinite"] for record in found] == [where, None, where, None, where]
-        assert {tuple(record["excluded_samples"]) for record in found} == {()}
+        records = guard_records(attempt)
+        expected = [(3, "GradientNotFinite"), (8, "GradientSpike")]
+        expected += [(13, "GradientNotFinite"), (14, "LossSpike"), (15, "GradientNotFinite")]
+        assert [(record["step"], record["verdict"]) for record in records] == expected
+        location = f"the gradient of {POISONED_PARAMETER}"
+        assert [record["first_nonfinite"] for record in records] == [location, None, location, None, location]
+        assert {tuple(record["excluded_samples"]) for record in records} == {()}
         rates = {record["step"]: record["learning_rate"] / 6e-3 for record in attempt.records("step")}
         assert [rates[step] for step in (8, 9, 12, 13, 14, 15)] == [1, 0.5, 0.5, 0.5, 0.25, 0.125]
-        assert "steps 13 to 15 were all skipped" in attempt.output(0) and where in attempt.output(1)
+        assert "steps 13 to 15 were all skipped" in attempt.output(0) and location in attempt.output(1)
         assert max(attempt.losses()) == 15, "the third consecutive bad step ends the attempt"
 
         later = {step - 11: fault for step, fault in faults.items() if step > 11}
         resumed = running.start(2, restore=CheckpointId(11, 1), patch=partial(inject_at_steps, later))
         assert resumed.wait() == (1, 1), resumed.outputs()
-        assert guard_records(resumed) == [record | {"attempt": 2} for record in found if record["step"] > 11]
+        assert guard_records(resumed) == [record | {"attempt": 2} for record in records if record["step"] > 11]
         for name in ("loss", "learning_rate"):
             before, after = ({r["step"]: r[name] for r in a.records("step")} for a in (attempt, resumed))
             assert sorted(after) == [12, 13, 14, 15] and after.items() <= before.items()
@@ -183,7 +183,7 @@ def test_persistent_loss_spike_is_attributed_to_model_or_data(
     assert ("steps 7 to 7 were all skipped" in attempt.output(0)) is (codes == (1, 1))
 
 
-def places(attempt: Attempt) -> list[int]:
+def read_cursors(attempt: Attempt) -> list[int]:
     """Return the data cursor at the start of each step."""
     return [int(text) for text in re.findall(r"^CURSOR (\d+)$", attempt.output(0), re.MULTILINE)]
 
@@ -196,22 +196,22 @@ def test_non_finite_weights_cause_a_rollback_that_skips_samples(
         attempt = running.start(1, patch=partial(print_cursors, {4: "weight"}))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
-        received = all_of(receiver)
+        received = receive_all(receiver)
         for rank in range(WORLD_SIZE):
             assert f"step 4: the weights of {POISONED_PARAMETER} are not finite" in attempt.output(rank)
-            assert [held.checkpoint for held in running.held(rank)] == [CheckpointId(2, 1)]
-        asked = [message.rollback for message in received if isinstance(message, messages.RollbackRequested)]
+            assert [snapshot.checkpoint for snapshot in running.held(rank)] == [CheckpointId(2, 1)]
+        rollbacks = [message.rollback for message in received if isinstance(message, messages.RollbackRequested)]
         skip = Skip(first=32, end=64, rate_factor=0.5)
-        assert [(one.to_step, one.skip) for one in asked] == [(2, skip)] * WORLD_SIZE
+        assert [(rollback.to_step, rollback.skip) for rollback in rollbacks] == [(2, skip)] * WORLD_SIZE
 
-        again = running.start(2, restore=CheckpointId(2, 1), patch=partial(print_cursors, {}), skips=(skip,))
-        assert again.wait() == (0, 0), again.outputs()
-        assert (places(attempt), places(again)) == ([0, 16, 32, 48], [64 + 16 * n for n in range(7)])
-        rates = [record["learning_rate"] for a in (attempt, again) for record in a.records("step")]
+        rolled_back = running.start(2, restore=CheckpointId(2, 1), patch=partial(print_cursors, {}), skips=(skip,))
+        assert rolled_back.wait() == (0, 0), rolled_back.outputs()
+        assert (read_cursors(attempt), read_cursors(rolled_back)) == ([0, 16, 32, 48], [64 + 16 * n for n in range(7)])
+        rates = [record["learning_rate"] for a in (attempt, rolled_back) for record in a.records("step")]
         later = running.start(3, restore=CheckpointId(6, 2), patch=partial(print_cursors, {}))
         assert later.wait() == (0, 0), later.outputs()
-        assert places(later) == places(again)[4:]
-        assert later.losses() == {step: loss for step, loss in again.losses().items() if step > 6}
+        assert read_cursors(later) == read_cursors(rolled_back)[4:]
+        assert later.losses() == {step: loss for step, loss in rolled_back.losses().items() if step > 6}
         assert [record["learning_rate"] for record in later.records("step")] == rates[-3:]
 
 
@@ -222,9 +222,11 @@ def test_too_many_bad_samples_end_the_job(context: ForkServerContext, data: Path
         attempt = running.start(1, patch=partial(poison_sample, data, order.sample(0), exclusion_limit=MICRO_BATCH - 1))
         receiver = messages.bind(attempt.folder / "messages")
         assert attempt.wait() == (1, 1), attempt.outputs()
-        asked = [message.rollback for message in all_of(receiver) if isinstance(message, messages.RollbackRequested)]
-    why = "step 1: more than 3 samples cause non-finite losses; check the training data"
-    assert asked == [Rollback(message=why)] * WORLD_SIZE and why in attempt.output(1)
+        rollbacks = [
+            message.rollback for message in receive_all(receiver) if isinstance(message, messages.RollbackRequested)
+        ]
+    expected = "step 1: more than 3 samples cause non-finite losses; check the training data"
+    assert rollbacks == [Rollback(message=expected)] * WORLD_SIZE and expected in attempt.output(1)
 
 
 def test_rank_with_a_faulty_device_exits(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
@@ -232,8 +234,8 @@ def test_rank_with_a_faulty_device_exits(context: ForkServerContext, data: Path,
     with job(context, tmp_path, training(data, steps=9)) as running:
         attempt = running.start(1, patch=partial(simulate_faulty_device, 1))
         assert attempt.wait() == (1, 1), attempt.outputs()
-    said = "step 5: only this rank had non-finite losses for 5 consecutive steps; its device is probably faulty"
-    assert said in attempt.output(1) and said not in attempt.output(0)
+    expected = "step 5: only this rank had non-finite losses for 5 consecutive steps; its device is probably faulty"
+    assert expected in attempt.output(1) and expected not in attempt.output(0)
 
 
 def test_injected_nan_moments_end_the_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

@@ -48,15 +48,15 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
     from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 
     def train(self: CheckpointManager, *_: object, **__: object) -> None:
-        ours = self._engine.wrapped.module
-        model = type(ours)(ours.config)
+        trainer_model = self._engine.wrapped.module
+        model = type(trainer_model)(trainer_model.config)
         sizes = {"train_micro_batch_size_per_gpu": 1, "gradient_clipping": 1.0}
         adamw = {"optimizer": {"type": "AdamW", "params": {"lr": 1e-3, "torch_adam": True}}}
         decays = [[p for p in model.parameters() if (p.ndim > 1) is matrix] for matrix in (True, False)]
         groups = [{"params": group, "weight_decay": 0.1 * (number == 0)} for number, group in enumerate(decays)]
         engine, *_ = deepspeed.initialize(model=model, model_parameters=groups, config=sizes | adamw | settings)
         for _step in range(STEPS):
-            tokens = torch.randint(ours.config.vocab_size, (1, 16))
+            tokens = torch.randint(trainer_model.config.vocab_size, (1, 16))
             engine.backward(engine(input_ids=tokens, labels=tokens).loss)
             engine.step()
         engine.save_checkpoint(str(folder))
@@ -66,33 +66,35 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
             optimizer._link_all_hp_params()
         optimizer._hp_optimizer_states_linked = False  # Linking ran when only the first group had moments.
         optimizer._lazy_init_hp_params_optimizer_state()
-        whole = {
+        full_tensors = {
             name: [safe_get_full_fp32_param(p), *(safe_get_full_optimizer_state(p, moment) for moment in MOMENTS)]
             for name, p in model.named_parameters()
         }
         if os.environ["RANK"] == "0":
-            torch.save(whole, folder / "whole.pt")
+            torch.save(full_tensors, folder / "whole.pt")
 
     CheckpointManager.save = train  # type: ignore[method-assign]
 
 
-def differing(folder: Path, shards: list[bytes]) -> list[str]:
+def find_mismatches(folder: Path, shards: list[bytes]) -> list[str]:
     """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
 
     from ciuic_trainer.checkpointing.layout import iter_partitions
 
-    whole = torch.load(folder / "whole.pt")
+    full_tensors = torch.load(folder / "whole.pt")
     ranks = [parse_shard(memoryview(shard)) for shard in shards]
-    found = []
-    for place in iter_partitions(ranks[0].state["layout"], len(ranks)):
-        expected = whole.pop(place.parameter)
+    mismatches = []
+    for partition in iter_partitions(ranks[0].state["layout"], len(ranks)):
+        expected = full_tensors.pop(partition.parameter)
         for kind, values in zip(("parameters", *MOMENTS), expected, strict=True):
-            flat = [torch.frombuffer(bytearray(r.data(f"{kind}.{place.group}")), dtype=torch.float32) for r in ranks]
-            parts = [f[place.offset :][: len(place.element_range(rank))] for rank, f in enumerate(flat)]
+            flat = [
+                torch.frombuffer(bytearray(r.data(f"{kind}.{partition.group}")), dtype=torch.float32) for r in ranks
+            ]
+            parts = [f[partition.offset :][: len(partition.element_range(rank))] for rank, f in enumerate(flat)]
             if not torch.equal(torch.cat(parts), values.float().flatten()):
-                found.append(f"{kind} of {place.parameter}")
-    return found + list(whole)
+                mismatches.append(f"{kind} of {partition.parameter}")
+    return mismatches + list(full_tensors)
 
 
 def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str | None:
@@ -102,8 +104,8 @@ def run_import(environment: dict[str, str], arguments: tuple[str, ...]) -> str |
 
     try:
         main(arguments)
-    except SystemExit as ended:
-        return str(ended.code)
+    except SystemExit as error:
+        return str(error.code)
     return None
 
 
@@ -125,19 +127,21 @@ def test_training_resumes_from_an_imported_checkpoint(
         assert call(context, run_import, s3.environment(), arguments) is None
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)
 
-        checkpoint, fits = CheckpointId(STEPS, 1), build_compatibility_key(running.training)
-        run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=fits)
+        checkpoint, key = CheckpointId(STEPS, 1), build_compatibility_key(running.training)
+        run = CheckpointRepository(Store(s3.config()), RUN, world_size=2, compatibility_key=key)
         for rank in (0, 1):
             pinned, payload = running.tier(rank).open_verified(checkpoint)
             with pinned:
-                ours = parse_shard(payload)
-                theirs = parse_shard(memoryview(b"".join(run.read_shard(checkpoint, rank).chunks)))
-                assert theirs.specs == {name: spec for name, spec in ours.specs.items() if not name.startswith("rng.")}
-                assert [name for name in theirs.specs if theirs.data(name) != ours.data(name)] == []
-                assert [name for name in ours.state if ours.state[name] != theirs.state[name]] == ["train", "rng"]
+                native = parse_shard(payload)
+                imported = parse_shard(memoryview(b"".join(run.read_shard(checkpoint, rank).chunks)))
+                assert imported.specs == {
+                    name: spec for name, spec in native.specs.items() if not name.startswith("rng.")
+                }
+                assert [name for name in imported.specs if imported.data(name) != native.data(name)] == []
+                assert [name for name in native.state if native.state[name] != imported.state[name]] == ["train", "rng"]
 
     with job(context, tmp_path / "after", training(data, steps=STEPS + 1), world_size=1) as running:
-        run = CheckpointRepository(Store(s3.config()), RUN, world_size=1, compatibility_key=fits)
+        run = CheckpointRepository(Store(s3.config()), RUN, world_size=1, compatibility_key=key)
         pod_tier.fetch_checkpoint({0: running.tier(0)}, checkpoint, run, lambda: True)
         resumed = running.start(2, restore=checkpoint)
         assert resumed.wait() == (0,), resumed.outputs()
@@ -169,4 +173,4 @@ def test_stages_below_3(
         Store(s3.config()), RUN, world_size=2, compatibility_key=build_compatibility_key(running.training)
     )
     shards = [b"".join(run.read_shard(CheckpointId(STEPS, 1), rank).chunks) for rank in (0, 1)]
-    assert call(context, differing, saved, shards) == []
+    assert call(context, find_mismatches, saved, shards) == []

@@ -14,46 +14,46 @@ from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
 
-EXPERTS, FACTORS = "model.layers.1.mlp.experts.gate_up_proj", "model.norm.weight"
+EXPERTS, NORM_SCALE = "model.layers.1.mlp.experts.gate_up_proj", "model.norm.weight"
 FAULTS: tuple[tuple[str, Any, str], ...] = (
     (EXPERTS, lambda values: values[:1].fill_(float("nan")), "1 values not finite"),
     (EXPERTS, lambda values: values.mul_(2), "expected mean 0, standard deviation 0.02"),
     (EXPERTS, lambda values: values.zero_(), "expected mean 0, standard deviation 0.02"),
-    (FACTORS, lambda values: values.mul_(2), "expected mean 1, standard deviation 0"),
+    (NORM_SCALE, lambda values: values.mul_(2), "expected mean 1, standard deviation 0"),
 )
 """Each fault has a parameter name, a corruption of rank 1's partition and the expected error text."""
 
 
-def spoil_one_after_the_other() -> None:
+def inject_init_faults() -> None:
     """Apply each fault in turn and print a REFUSED line with its error. The last fault remains in the model."""
     engine: Any = importlib.import_module("ciuic_trainer.train.engine_builder")
-    initialise = engine.initialize_weights
+    initialize = engine.initialize_weights
 
-    def spoiled(model: Any, seed: int, *, fresh: bool) -> None:
+    def initialize_and_corrupt(model: Any, seed: int, *, fresh: bool) -> None:
         import torch.distributed
 
         from ciuic_trainer.train.base.errors import TrainerError
 
-        for name, spoil, _ in FAULTS:
-            initialise(model, seed, fresh=fresh)
+        for name, corrupt, _ in FAULTS:
+            initialize(model, seed, fresh=fresh)
             if torch.distributed.get_rank() == 1:
-                spoil(model.get_parameter(name).ds_tensor.data)
+                corrupt(model.get_parameter(name).ds_tensor.data)
             try:
                 engine.verify_initialization(model, torch.device("cpu"), torch.float32)
             except TrainerError as error:
                 print(f"\nREFUSED {error}", flush=True)
 
-    engine.initialize_weights = spoiled
+    engine.initialize_weights = initialize_and_corrupt
 
 
 def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    with job(context, tmp_path, training(data, steps=1), patch=spoil_one_after_the_other) as running:
+    with job(context, tmp_path, training(data, steps=1), patch=inject_init_faults) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
     for rank in (0, 1):
-        said = re.findall(r"^REFUSED initialization of (\S+) failed: (.*)$", attempt.output(rank), re.MULTILINE)
-        assert [name for name, _ in said] == [name for name, _, _ in FAULTS]
-        assert all(words in sentence for (_, sentence), (_, _, words) in zip(said, FAULTS, strict=True)), said
+        errors = re.findall(r"^REFUSED initialization of (\S+) failed: (.*)$", attempt.output(rank), re.MULTILINE)
+        assert [name for name, _ in errors] == [name for name, _, _ in FAULTS]
+        assert all(expected in sentence for (_, sentence), (_, _, expected) in zip(errors, FAULTS, strict=True)), errors
 
 
 def round_differently_on_rank_1() -> None:
@@ -71,15 +71,15 @@ def round_differently_on_rank_1() -> None:
 
 def print_buffers() -> None:
     """Print a BUFFERS line with the sum of each buffer before training."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
         engine = build(*arguments)
         print("\nBUFFERS", [float(buffer.sum()) for buffer in engine.module.buffers()], flush=True)
         return engine
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
     round_differently_on_rank_1()
 
 

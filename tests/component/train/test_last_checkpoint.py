@@ -26,7 +26,7 @@ GRACE_SECONDS = 1
 
 
 @contextmanager
-def read_by_an_upload(running: Job, rank: int) -> Iterator[None]:
+def lock_buffers(running: Job, rank: int) -> Iterator[None]:
     """Lock all snapshot buffers of a rank, as running uploads would."""
     files = [os.open(path, os.O_RDWR) for path in sorted(running.tier_folder(rank).iterdir())]
     try:
@@ -45,16 +45,16 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
     with job(context, tmp_path, training, checkpoint_every=STEPS) as running:
         attempt = running.start(1, grace_seconds=GRACE_SECONDS, patch=partial(inject_at_steps, {4: "stop"}))
         attempt.stand_still()
-        with read_by_an_upload(running, rank=0):
+        with lock_buffers(running, rank=0):
             attempt.send(0, signal.SIGCONT)
             attempt.reach(STEPS)
             readers = [ProgressReader(env.progress_file) for env in attempt.envs]
-            began = time.monotonic()
-            moved_at = [began, began]
-            while min(moved_at) < began + 2 * GRACE_SECONDS:  # Waiting ranks must keep reporting progress.
+            start_time = time.monotonic()
+            progress_times = [start_time, start_time]
+            while min(progress_times) < start_time + 2 * GRACE_SECONDS:  # Waiting ranks must keep reporting progress.
                 assert all(process.is_alive() for process in attempt.processes), attempt.outputs()
                 time.sleep(0.05)
-                moved_at = [seen.updated_at_seconds for reader in readers if (seen := reader.read())]
+                progress_times = [seen.updated_at_seconds for reader in readers if (seen := reader.read())]
         assert attempt.wait() == (0, 0), attempt.outputs()
         for rank in (0, 1):
             newest = running.held(rank)[0]

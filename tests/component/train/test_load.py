@@ -20,13 +20,13 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.component
 
-Playing = tuple[int, int]
+Reading = tuple[int, int]
 """A reading holds the utilization and free memory of a device, in percent."""
 BUSY = """
 85 85 88 87 86 86 87 86 87 88 85 87 85 87 80 79 85 87 94 100 79 82 94 100 100 100 100 100 100 98 74 84 81 83
 85 85 90 87 86 83
 """
-RECORDED: list[Playing] = [(int(percent), 90) for percent in BUSY.split()]
+RECORDED: list[Reading] = [(int(percent), 90) for percent in BUSY.split()]
 """These readings were recorded once per second on two CPUs, from the end of one training run to the start of the next."""
 IDLE, FULL = (35, 38), (97, 1)
 QUERIES = {
@@ -59,8 +59,8 @@ class Exporter:
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def text(self) -> str:
-        computes, free = self.plays.popleft() if len(self.plays) > 1 else self.plays[0]
-        values = {"GPU_UTIL": computes, "FB_FREE": free * 800, "FB_USED": (100 - free) * 800}
+        utilization, free = self.plays.popleft() if len(self.plays) > 1 else self.plays[0]
+        values = {"GPU_UTIL": utilization, "FB_FREE": free * 800, "FB_USED": (100 - free) * 800}
         lines = [f'DCGM_FI_DEV_{name}{{gpu="{gpu}"}} {value}' for name, value in values.items() for gpu in (0, 1)]
         return "\n".join(lines) + "\n"
 
@@ -88,13 +88,13 @@ def exporter(tmp_path: Path) -> Iterator[tuple[Exporter, str]]:
 
 async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -> None:
     devices, url = exporter
-    said: list[str] = []
-    watch = LoadMonitor(LoadQueries.model_validate(QUERIES | {"url": url}), said.append, poll_seconds=0.1)
+    warnings: list[str] = []
+    monitor = LoadMonitor(LoadQueries.model_validate(QUERIES | {"url": url}), warnings.append, poll_seconds=0.1)
     state = AccumulationState()
 
     def follows(factor: float) -> bool:
         nonlocal state
-        if (load := watch.take()) is not None:
+        if (load := monitor.take()) is not None:
             state = update_accumulation(state, load)
         return state.factor == factor
 
@@ -105,14 +105,14 @@ async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -
     await eventually("accumulation grows for idle GPUs", lambda: follows(4))
     devices.plays = deque([FULL])
     await eventually("accumulation shrinks when memory is low", lambda: follows(1))
-    assert all("gradient accumulation is unchanged: " in problem for problem in said), (
+    assert all("gradient accumulation is unchanged: " in problem for problem in warnings), (
         "queries fail until Prometheus has data"
     )
 
 
 async def test_query_errors_are_reported_once(exporter: tuple[Exporter, str]) -> None:
-    said: list[str] = []
+    warnings: list[str] = []
     queries = {"url": exporter[1], "utilization": "DCGM_FI_DEV_GPU_UTIL", "freeMemory": "vector(50)"}
-    watch = LoadMonitor(LoadQueries.model_validate(queries), said.append, poll_seconds=0.05)
-    await eventually("a query with two results is reported", lambda: ".0], not one number" in "".join(said))
-    assert watch.take() is None and all(one != other for one, other in pairwise(said))
+    monitor = LoadMonitor(LoadQueries.model_validate(queries), warnings.append, poll_seconds=0.05)
+    await eventually("a query with two results is reported", lambda: ".0], not one number" in "".join(warnings))
+    assert monitor.take() is None and all(previous != current for previous, current in pairwise(warnings))

@@ -12,7 +12,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.ipc.progress import Phase, ProgressReader
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
-from tests.component.train.test_deepspeed import LITTLE, MIDDLE, STEPS
+from tests.component.train.test_deepspeed import MIDDLE, SHORT_RUN, STEPS
 from tests.component.train.test_training import training
 from tests.component.train.test_transformers_config import LIKE_V2_LITE
 from tests.support.processes.ranks import call, job
@@ -46,7 +46,7 @@ MODELS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", MODELS)
 def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
     balance = 0.003 if "scoringFunc" in MODELS[name] else None
-    fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **LITTLE)
+    fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **SHORT_RUN)
     with job(context, tmp_path, fields, memory_every=MIDDLE) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()
@@ -57,7 +57,7 @@ def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path
     assert resumed.losses() == {step: loss for step, loss in losses.items() if step > MIDDLE}
 
 
-def save(folder: Path, fields: dict[str, Any]) -> None:
+def save_pretrained(folder: Path, fields: dict[str, Any]) -> None:
     """Save a small model in Hugging Face format, using only transformers."""
     import torch
     from transformers import AutoModelForCausalLM
@@ -69,11 +69,11 @@ def save(folder: Path, fields: dict[str, Any]) -> None:
     if not fields:
         for router in find_biased_routers(model).values():
             torch.nn.init.normal_(router.e_score_correction_bias)
-    whole = fields is not MODELS["gpt2"]  # GPT-2 is published without its head.
-    (model if whole else model.base_model).save_pretrained(folder, max_shard_size="200KB")
+    with_head = fields is not MODELS["gpt2"]  # GPT-2 is published without its head.
+    (model if with_head else model.base_model).save_pretrained(folder, max_shard_size="200KB")
 
 
-def look_into_loading(folder: Path) -> None:
+def inspect_weight_loading(folder: Path) -> None:
     print_bytes_read()
     compare_with_pretrained(folder)
 
@@ -94,31 +94,33 @@ def test_training_starts_from_pretrained_weights(
 ) -> None:
     """Each rank must read only its own half of the weights."""
     folder = s3.bucket_path / "models" / "tiny"
-    call(context, save, folder, model)
+    call(context, save_pretrained, folder, model)
     sizes = [file.stat().st_size for file in folder.glob("*.safetensors")]
     assert len(sizes) > 1
-    brought = tmp_path / "brought"
-    brought.mkdir()
-    Prefetcher(s3.config(), None).serve_directory(brought)
+    downloads = tmp_path / "brought"
+    downloads.mkdir()
+    Prefetcher(s3.config(), None).serve_directory(downloads)
     path = str(folder) if storage == "folder" else "s3://checkpoints/models/tiny"
-    fields = training(data, model={**model, "pretrained": path}, **LITTLE | {"steps": 1})
+    fields = training(data, model={**model, "pretrained": path}, **SHORT_RUN | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
-        attempt = running.start(1, patch=partial(look_into_loading, folder), data_dir=brought)
+        attempt = running.start(1, patch=partial(inspect_weight_loading, folder), data_dir=downloads)
         assert attempt.wait() == (0, 0), attempt.outputs()
         assert "\nSAME\n" in attempt.output(0), attempt.outputs()
         for rank in (0, 1):
             (read,) = re.findall(r"^READ (\d+)$", attempt.output(rank), re.MULTILINE)
             assert int(read) == pytest.approx(sum(sizes) / 2, rel=0.02)
-        stays = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
-        assert Phase.RESTORE in stays, "loading weights gets the restore timeout"
+        durations = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
+        assert Phase.RESTORE in durations, "loading weights gets the restore timeout"
         for file in folder.glob("*.safetensors"):
             file.unlink()
-        again = running.start(2, restore=running.newest(), data_dir=brought)
-        assert again.wait() == (0, 0), f"a restored rank does not need the pretrained weights\n{again.outputs()}"
+        resumed = running.start(2, restore=running.newest(), data_dir=downloads)
+        assert resumed.wait() == (0, 0), f"a restored rank does not need the pretrained weights\n{resumed.outputs()}"
 
 
 def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    fields = training(data, model={"preset": "DeepSeek-V2-Lite", "vocabSize": 200_000}, sequenceLength=4096, **LITTLE)
+    fields = training(
+        data, model={"preset": "DeepSeek-V2-Lite", "vocabSize": 200_000}, sequenceLength=4096, **SHORT_RUN
+    )
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()

@@ -16,11 +16,11 @@ from tests.support.processes.ranks import Attempt, call, job
 
 pytestmark = pytest.mark.component
 
-LITTLE: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
+SHORT_RUN: dict[str, Any] = {"accumulation": {}, "gradientAccumulation": 1, "eval": {"everySteps": 0}}
 SHORT_STEPS, LONG_STEPS = 25, 200
-NEAR = 0.02
+TOLERANCE = 0.02
 """This is the allowed relative difference between the FP8 and bf16 losses."""
-EXPERT_PATHS = ("grouped_mm", "eager")
+EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
 ATTENTION = ("q_a_proj", "q_b_proj", "kv_b_proj", "o_proj")
 """kv_a_proj_with_mqa is omitted, because its 24 outputs are not a multiple of 16."""
 MIXED = {
@@ -31,23 +31,23 @@ MIXED = {
 
 def print_layers() -> None:
     """Print a LAYERS line with each linear layer's output dtype, or fp8."""
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    build = loop.build_engine
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    build = trainer.build_engine
 
     def build_engine(*arguments: Any) -> Any:
         import torch
 
-        engine, found = build(*arguments), {}
+        engine, actual = build(*arguments), {}
 
-        def look(name: str) -> Any:
+        def make_hook(name: str) -> Any:
             def hook(module: Any, _inputs: Any, output: Any) -> None:
                 kind = type(module).__name__
-                found[name] = "fp8" if kind == "Float8Linear" else str(output.dtype).removeprefix("torch.")
+                actual[name] = "fp8" if kind == "Float8Linear" else str(output.dtype).removeprefix("torch.")
 
             return hook
 
         handles = [
-            module.register_forward_hook(look(name))
+            module.register_forward_hook(make_hook(name))
             for name, module in engine.module.named_modules()
             if isinstance(module, torch.nn.Linear)
         ]
@@ -56,10 +56,10 @@ def print_layers() -> None:
         engine.train()
         for handle in handles:
             handle.remove()
-        print("\nLAYERS", json.dumps(found), flush=True)
+        print("\nLAYERS", json.dumps(actual), flush=True)
         return engine
 
-    loop.build_engine = build_engine
+    trainer.build_engine = build_engine
 
 
 def print_kept_weights() -> None:
@@ -77,16 +77,16 @@ def print_kept_weights() -> None:
         weak_reference: Any = reductions.StorageWeakRef
         module, seen = engine.module, {}
 
-        def look(_module: Any, _inputs: Any) -> None:
+        def record_storage(_module: Any, _inputs: Any) -> None:
             for parameter in _module.parameters(recurse=False):
                 seen[parameter.ds_id] = (weak_reference(parameter.data.untyped_storage()), parameter.ds_numel)
 
-        if steps[0] < len(EXPERT_PATHS):
-            module.config._experts_implementation = EXPERT_PATHS[steps[0]]
+        if steps[0] < len(EXPERT_IMPLEMENTATIONS):
+            module.config._experts_implementation = EXPERT_IMPLEMENTATIONS[steps[0]]
         else:
             module.gradient_checkpointing_disable()
         steps[0] += 1
-        handles = [child.register_forward_pre_hook(look) for child in module.model.layers.modules()]
+        handles = [child.register_forward_pre_hook(record_storage) for child in module.model.layers.modules()]
         loss = losses(engine, tokens)
         for handle in handles:
             handle.remove()
@@ -98,11 +98,11 @@ def print_kept_weights() -> None:
     step.compute_loss_sum = token_losses
 
 
-def printed(attempt: Attempt, word: str) -> list[Any]:
+def parse_printed(attempt: Attempt, word: str) -> list[Any]:
     return [json.loads(text) for text in re.findall(rf"^{word} (.*)$", attempt.output(0), re.MULTILINE)]
 
 
-def losses_of(
+def run_training(
     context: ForkServerContext, folder: Path, fields: dict[str, Any], patch: Any = None, ranks: int = 2
 ) -> Attempt:
     with job(context, folder, fields, world_size=ranks) as running:
@@ -113,17 +113,17 @@ def losses_of(
 
 @pytest.mark.parametrize("steps", [SHORT_STEPS, pytest.param(LONG_STEPS, marks=pytest.mark.soak)])
 def test_fp8_is_near_bf16(context: ForkServerContext, data: Path, tmp_path: Path, steps: int) -> None:
-    fields = training(data, **LITTLE | {"steps": steps})
-    plain = losses_of(context, tmp_path / "bf16", fields | {"precision": "bf16"}).losses()
-    attempt = losses_of(context, tmp_path / "fp8", fields | {"precision": "fp8"}, partial(with_fp8, print_layers))
+    fields = training(data, **SHORT_RUN | {"steps": steps})
+    plain = run_training(context, tmp_path / "bf16", fields | {"precision": "bf16"}).losses()
+    attempt = run_training(context, tmp_path / "fp8", fields | {"precision": "fp8"}, partial(with_fp8, print_layers))
     (start,) = attempt.records("start")
     assert start["precision"] == "bfloat16, fp8" and attempt.records("warning") == []
-    apart = [abs(loss / plain[step] - 1) for step, loss in attempt.losses().items()]
-    assert len(apart) == steps and 0 < max(apart) < NEAR
-    (layers,) = printed(attempt, "LAYERS")
+    differences = [abs(loss / plain[step] - 1) for step, loss in attempt.losses().items()]
+    assert len(differences) == steps and 0 < max(differences) < TOLERANCE
+    (layers,) = parse_printed(attempt, "LAYERS")
     others = {name for name, kind in layers.items() if kind != "fp8"}
     assert others == {"lm_head", *(f"model.layers.{n}.self_attn.kv_a_proj_with_mqa" for n in range(3))}
-    print(f"largest relative difference within {steps} steps: {max(apart):.5f}")
+    print(f"largest relative difference within {steps} steps: {max(differences):.5f}")
 
 
 def compiled_fp8() -> None:
@@ -131,8 +131,8 @@ def compiled_fp8() -> None:
     with_fp8()
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
     device.Device.benefits_from_compile = property(lambda _: True)
-    loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
-    train = loop.train
+    trainer: Any = importlib.import_module("ciuic_trainer.train.trainer")
+    train = trainer.train
 
     def trained(*arguments: Any) -> Any:
         from torch._dynamo.utils import counters
@@ -141,20 +141,20 @@ def compiled_fp8() -> None:
         print("\nFRAMES", json.dumps(counters["frames"]), flush=True)
         return done
 
-    loop.train = trained
+    trainer.train = trained
 
 
 def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """Eager FP8 is slower than bf16 on a GPU. This compiles it for the CPU, under ZeRO-3 and activation checkpointing."""
-    fields = training(data, **LITTLE | {"steps": 3, "precision": "fp8"})
-    plain = losses_of(context, tmp_path / "plain", fields, with_fp8).losses()
-    attempt = losses_of(context, tmp_path / "compiled", fields, compiled_fp8)
-    (frames,) = printed(attempt, "FRAMES")
+    fields = training(data, **SHORT_RUN | {"steps": 3, "precision": "fp8"})
+    plain = run_training(context, tmp_path / "plain", fields, with_fp8).losses()
+    attempt = run_training(context, tmp_path / "compiled", fields, compiled_fp8)
+    (frames,) = parse_printed(attempt, "FRAMES")
     assert frames["ok"] == frames["total"] >= len(ATTENTION)
     assert attempt.losses() == pytest.approx(plain, rel=1e-3)
 
 
-def compile_what_has_no_kernel() -> tuple[str | None, list[str]]:
+def compile_with_failure() -> tuple[str | None, list[str]]:
     """Fail compilation at the second layer size, and return the warning and the layers that were compiled."""
     import torch
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
@@ -173,16 +173,16 @@ def compile_what_has_no_kernel() -> tuple[str | None, list[str]]:
     model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Linear(32, 16), torch.nn.Linear(16, 32))
     convert_to_float8_training(model, config=Float8LinearConfig(emulate=True))
     return compile_fp8(model, torch.device("cpu")), [
-        name for name, one in model.named_children() if "forward" in vars(one)
+        name for name, layer in model.named_children() if "forward" in vars(layer)
     ]
 
 
 def test_all_layers_are_compiled_or_none(context: ForkServerContext) -> None:
-    said, compiled = call(context, compile_what_has_no_kernel)
-    assert "NotImplementedError: there is no kernel for it" in said and compiled == []
+    warning, compiled = call(context, compile_with_failure)
+    assert "NotImplementedError: there is no kernel for it" in warning and compiled == []
 
 
-def layers_of_another_model(model_type: str, sizes: dict[str, Any]) -> list[tuple[str, str, str, str]]:
+def list_fp8_layers(model_type: str, sizes: dict[str, Any]) -> list[tuple[str, str, str, str]]:
     """Return the layers converted to FP8, with their input, weight and gradient dtypes."""
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
@@ -202,9 +202,9 @@ def layers_of_another_model(model_type: str, sizes: dict[str, Any]) -> list[tupl
 
 def test_layers_are_found_in_any_model(context: ForkServerContext) -> None:
     sizes = {"num_hidden_layers": 1, "hidden_size": 64, "num_attention_heads": 4, "intermediate_size": 2048}
-    found = call(context, layers_of_another_model, "gpt_neox", sizes)
+    actual = call(context, list_fp8_layers, "gpt_neox", sizes)
     hybrid = ("torch.float8_e4m3fn", "torch.float8_e4m3fn", "torch.float8_e5m2")
-    assert found == [("gpt_neox.layers.0.mlp.dense_h_to_4h", *hybrid)]
+    assert actual == [("gpt_neox.layers.0.mlp.dense_h_to_4h", *hybrid)]
 
 
 DBRX = {
@@ -219,23 +219,23 @@ DBRX = {
 @pytest.mark.parametrize(("model_type", "sizes"), [("dbrx", DBRX), ("llama4_text", {"num_hidden_layers": 1})])
 def test_no_router_is_in_fp8(context: ForkServerContext, model_type: str, sizes: dict[str, Any]) -> None:
     """Both models have routers large enough for FP8, and Llama 4's is a Linear subclass with routing logic."""
-    found = [name for name, *_ in call(context, layers_of_another_model, model_type, sizes)]
-    assert found and [name for name in found if "router" in name] == []
+    actual = [name for name, *_ in call(context, list_fp8_layers, model_type, sizes)]
+    assert actual and [name for name in actual if "router" in name] == []
 
 
 def test_layers_are_excluded_by_name(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    attempt = losses_of(
-        context, tmp_path, training(data, **LITTLE | {"steps": 2} | MIXED), partial(with_fp8, print_layers)
+    attempt = run_training(
+        context, tmp_path, training(data, **SHORT_RUN | {"steps": 2} | MIXED), partial(with_fp8, print_layers)
     )
-    (layers,) = printed(attempt, "LAYERS")
+    (layers,) = parse_printed(attempt, "LAYERS")
     for number, kind in enumerate(("fp8", "fp8", "bfloat16")):
-        found = {name: layers[f"model.layers.{number}.self_attn.{name}"] for name in ATTENTION}
-        assert found == dict.fromkeys(ATTENTION, kind) | {"o_proj": "bfloat16"}
+        actual = {name: layers[f"model.layers.{number}.self_attn.{name}"] for name in ATTENTION}
+        assert actual == dict.fromkeys(ATTENTION, kind) | {"o_proj": "bfloat16"}
     assert layers["lm_head"] == "float32" and layers["model.layers.2.mlp.shared_experts.up_proj"] == "fp8"
 
 
 def test_unmatched_layer_pattern_is_reported(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    fields = training(data, **LITTLE | {"steps": 2, "linearPrecision": {"fp32": ["*.o_prj"]}})
+    fields = training(data, **SHORT_RUN | {"steps": 2, "linearPrecision": {"fp32": ["*.o_prj"]}})
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (1, 1), attempt.outputs()
@@ -249,13 +249,13 @@ def test_no_gathered_weight_is_kept_for_the_backward_pass(
     context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, expert_parallel: int
 ) -> None:
     """Views saved by autograd would keep the whole model gathered on every rank. Activation checkpointing prevents that."""
-    at_once = {"stage": 3, "stage3_max_live_parameters": 0, "stage3_max_reuse_distance": 0}
+    release_immediately = {"stage": 3, "stage3_max_live_parameters": 0, "stage3_max_reuse_distance": 0}
     fields = training(
         data,
-        **LITTLE | {"steps": len(EXPERT_PATHS) + 1, "precision": "fp8"},
-        deepspeed={"zero_optimization": at_once},  # Otherwise DeepSpeed keeps weights for reuse.
+        **SHORT_RUN | {"steps": len(EXPERT_IMPLEMENTATIONS) + 1, "precision": "fp8"},
+        deepspeed={"zero_optimization": release_immediately},  # Otherwise DeepSpeed keeps weights for reuse.
         expertParallel=expert_parallel,
     )
-    attempt = losses_of(context, tmp_path, fields, partial(with_fp8, print_kept_weights), ranks)
-    *kept, without = printed(attempt, "KEPT")
-    assert kept == [0.0] * len(EXPERT_PATHS) and without > 0.5
+    attempt = run_training(context, tmp_path, fields, partial(with_fp8, print_kept_weights), ranks)
+    *kept, without = parse_printed(attempt, "KEPT")
+    assert kept == [0.0] * len(EXPERT_IMPLEMENTATIONS) and without > 0.5

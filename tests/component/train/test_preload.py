@@ -13,13 +13,13 @@ from tests.support.processes.ranks import call
 HEAVY = ("torch.", "deepspeed.", "transformers.", "numpy.", "pydantic.")
 
 
-def imported_late(configuration: Path) -> list[str]:
+def list_late_imports(configuration: Path) -> list[str]:
     from ciuic_trainer.train.__main__ import main
 
     before = set(sys.modules)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    alone = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
-    os.environ |= alone | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    single_rank = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    os.environ |= single_rank | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     assert main([str(configuration)], os.environ) == 0
     return sorted(name for name in set(sys.modules) - before if name.startswith(HEAVY))
 
@@ -27,4 +27,4 @@ def imported_late(configuration: Path) -> list[str]:
 def test_heavy_modules_are_preloaded(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     configuration = tmp_path / "training.json"
     configuration.write_text(json.dumps(training(data, steps=2)))
-    assert call(context, imported_late, configuration) == []
+    assert call(context, list_late_imports, configuration) == []

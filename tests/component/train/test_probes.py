@@ -17,7 +17,7 @@ from tests.support.processes.ranks import alone, call
 pytestmark = pytest.mark.component
 
 
-def meets_itself(env: RankEnv) -> int:
+def join_single_rank_group(env: RankEnv) -> int:
     import torch.distributed
 
     from ciuic_trainer.train.base.device import join_process_group, open_device
@@ -28,7 +28,7 @@ def meets_itself(env: RankEnv) -> int:
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
 def test_rendezvous_supports_ipv4_and_ipv6(context: ForkServerContext, tmp_path: Path, address: str) -> None:
-    assert call(context, meets_itself, replace(alone(tmp_path), master_addr=address)) == 1
+    assert call(context, join_single_rank_group, replace(alone(tmp_path), master_addr=address)) == 1
 
 
 def plugin_is_imported(folder: Path) -> bool:
@@ -39,8 +39,8 @@ def plugin_is_imported(folder: Path) -> bool:
 
     (folder / "its_plugin.py").touch()
     sys.path.append(str(folder))
-    row = Vendor(resource=None, backend="gloo", device="cpu", interface_env=(), plugin="its_plugin")
-    open_device(replace(alone(folder), accelerator=serialize_vendor(row)), deterministic=False)
+    vendor = Vendor(resource=None, backend="gloo", device="cpu", interface_env=(), plugin="its_plugin")
+    open_device(replace(alone(folder), accelerator=serialize_vendor(vendor)), deterministic=False)
     return "its_plugin" in sys.modules
 
 
@@ -48,24 +48,24 @@ def test_the_plugin_of_a_vendor_is_imported(context: ForkServerContext, tmp_path
     assert call(context, plugin_is_imported, tmp_path)
 
 
-def expert_paths() -> list[str | None]:
+def choose_implementations() -> list[str | None]:
     """Return the expert implementation for 128-byte rows, and for 120-byte rows, which grouped_mm rejects."""
     import torch
 
     from ciuic_trainer.train.model.build import build_transformers_config, choose_expert_implementation
 
-    def chosen(hidden_size: int) -> str | None:
+    def choose(hidden_size: int) -> str | None:
         config = build_transformers_config(Model(hidden_size=hidden_size), 64)
         return choose_expert_implementation(config, torch.device("cpu"), torch.bfloat16)
 
-    return [chosen(64), chosen(60)]
+    return [choose(64), choose(60)]
 
 
 def test_fastest_working_expert_implementation_is_chosen(context: ForkServerContext) -> None:
-    assert call(context, expert_paths) == ["grouped_mm", "eager"]
+    assert call(context, choose_implementations) == ["grouped_mm", "eager"]
 
 
-def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
+def choose_for_device(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
     """Return the precision and warnings for a fake device."""
     import torch
 
@@ -74,8 +74,8 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
     training = Training.model_validate({"steps": 1, "precision": precision}).with_deepspeed_overrides()
-    found = choose_precision(training, Device(torch.device(kind, 0), module, ""))
-    return found.name, " ".join(found.warnings)
+    choice = choose_precision(training, Device(torch.device(kind, 0), module, ""))
+    return choice.name, " ".join(choice.warnings)
 
 
 @pytest.mark.parametrize(
@@ -103,8 +103,8 @@ def chosen(kind: str, capability: tuple[int, int], precision: str) -> tuple[str,
 def test_precision_depends_on_device_capability(
     context: ForkServerContext, kind: str, capability: tuple[int, int], precision: str, name: str, warning: str
 ) -> None:
-    found, remarks = call(context, chosen, kind, capability, precision)
-    assert found == name and remarks.startswith(warning) and bool(remarks) == bool(warning)
+    choice, warnings = call(context, choose_for_device, kind, capability, precision)
+    assert choice == name and warnings.startswith(warning) and bool(warnings) == bool(warning)
 
 
 def without_large_layers() -> tuple[str, tuple[str, ...]]:
@@ -113,8 +113,8 @@ def without_large_layers() -> tuple[str, tuple[str, ...]]:
     from ciuic_trainer.train.model.linear_precision import get_effective_precision
     from ciuic_trainer.train.model.precision import PrecisionChoice
 
-    found = get_effective_precision(PrecisionChoice(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
-    return found.name, found.warnings
+    choice = get_effective_precision(PrecisionChoice(torch.bfloat16, fp8=True), torch.nn.Linear(64, 64))
+    return choice.name, choice.warnings
 
 
 def test_fp8_without_large_layers_falls_back_with_a_warning(context: ForkServerContext) -> None:

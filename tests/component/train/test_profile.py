@@ -43,9 +43,9 @@ CASES: dict[str, dict[str, Any]] = {
 def recorded(
     request: pytest.FixtureRequest, context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:
-    once = {"gradientAccumulation": 1, "accumulation": {}, "eval": {"everySteps": 0}}
-    usual = once | {"model": MODEL, "sequenceLength": 128}
-    fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **usual | CASES[request.param])
+    short_run = {"gradientAccumulation": 1, "accumulation": {}, "eval": {"everySteps": 0}}
+    defaults = short_run | {"model": MODEL, "sequenceLength": 128}
+    fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **defaults | CASES[request.param])
     row = serialize_vendor(CustomAccelerator(device="cpu", backend="gloo").vendor())
     with job(context, tmp_path_factory.mktemp("profile"), fields) as running:
         attempt = running.start(1, patch=print_state_bytes, accelerator=row, job="n/j")
@@ -53,10 +53,10 @@ def recorded(
         yield running, attempt
 
 
-def events(attempt: Attempt) -> list[dict[str, Any]]:
+def read_trace_events(attempt: Attempt) -> list[dict[str, Any]]:
     (file,) = attempt.folder.glob("profile-steps-2-2.a1.json.gz")
-    found: list[dict[str, Any]] = json.loads(gzip.decompress(file.read_bytes()))["traceEvents"]
-    return sorted(found, key=lambda event: float(event.get("ts", 0)))
+    trace: list[dict[str, Any]] = json.loads(gzip.decompress(file.read_bytes()))["traceEvents"]
+    return sorted(trace, key=lambda event: float(event.get("ts", 0)))
 
 
 def test_summary_table_is_logged(recorded: tuple[Job, Attempt]) -> None:
@@ -75,18 +75,22 @@ def test_export_is_reported_as_the_profile_phase(recorded: tuple[Job, Attempt]) 
 
 def test_memory_estimate_matches_the_profile(recorded: tuple[Job, Attempt]) -> None:
     running, attempt = recorded
-    (kept,) = re.findall(r"^STATE BYTES (\d+)$", attempt.output(0), re.MULTILINE)
-    now = most = 0
-    for event in events(attempt):
-        now += event["args"]["Bytes"] if event["name"] == "[memory]" else 0
-        most = max(most, now)
+    (state_bytes,) = re.findall(r"^STATE BYTES (\d+)$", attempt.output(0), re.MULTILINE)
+    current_bytes = peak_bytes = 0
+    for event in read_trace_events(attempt):
+        current_bytes += event["args"]["Bytes"] if event["name"] == "[memory]" else 0
+        peak_bytes = max(peak_bytes, current_bytes)
     needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
-    assert needed.device == pytest.approx(int(kept) + most, rel=0.25), (needed, int(kept), most)
+    assert needed.device == pytest.approx(int(state_bytes) + peak_bytes, rel=0.25), (
+        needed,
+        int(state_bytes),
+        peak_bytes,
+    )
 
 
 def test_weights_stay_gathered_below_stage_3(recorded: tuple[Job, Attempt]) -> None:
     running, attempt = recorded
-    collectives = [event["name"] for event in events(attempt) if event["name"].startswith("c10d::")]
+    collectives = [event["name"] for event in read_trace_events(attempt) if event["name"].startswith("c10d::")]
     in_the_passes = collectives[: collectives.index("c10d::_reduce_scatter_base_")]
     deepspeed = running.training.deepspeed
     assert deepspeed is not None and deepspeed.zero_optimization is not None

@@ -12,7 +12,7 @@ from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support.processes.ranks import job
 
 pytestmark = [pytest.mark.component, pytest.mark.soak]
-NUMBERS = ("vocab_size", "hidden_size", "num_hidden_layers")
+SIZE_FIELDS = ("vocab_size", "hidden_size", "num_hidden_layers")
 
 
 @pytest.mark.parametrize(
@@ -26,12 +26,12 @@ def test_pretrained_model_starts_with_a_low_loss(
     context: ForkServerContext, tmp_path: Path, name: str, parameters: int, as_published: dict[str, int]
 ) -> None:
     """A randomly initialized model has a loss of 10.8."""
-    wanted = ["config.json", "model.safetensors", "tokenizer.json"]
-    folder = Path(snapshot_download(name, allow_patterns=wanted))
+    files = ["config.json", "model.safetensors", "tokenizer.json"]
+    folder = Path(snapshot_download(name, allow_patterns=files))
     (tmp_path / "text").write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([tmp_path / "text"], tmp_path / "tokens", Options(tokenizer=folder / "tokenizer.json", held_out_every=10))
     published = json.loads((folder / "config.json").read_text())
-    config = {"model_type": published["model_type"]} | {key: published.get(key) for key in NUMBERS} | as_published
+    config = {"model_type": published["model_type"]} | {key: published.get(key) for key in SIZE_FIELDS} | as_published
     fields = {
         "steps": 2,
         "data": {"path": str(tmp_path / "tokens")},

@@ -24,15 +24,15 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
     from ciuic_trainer.system import cgroup_memory
     from ciuic_trainer.train.base.device import Device, measure_available_memory
 
-    def look() -> cgroup_memory.MemoryStats:
+    def read_fake_stats() -> cgroup_memory.MemoryStats:
         return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
 
-    cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
+    cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
     env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
-    found = measure_available_memory(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
-    assert found.device is None
-    return found.host
+    budget = measure_available_memory(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
+    assert budget.device is None
+    return budget.host
 
 
 def test_memory_tier_is_subtracted_from_the_limit(context: ForkServerContext, tmp_path: Path) -> None:

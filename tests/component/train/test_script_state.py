@@ -17,32 +17,32 @@ from tests.support.processes.ranks import alone, call
 pytestmark = pytest.mark.component
 
 
-def refusals() -> list[str]:
+def collect_validation_errors() -> list[str]:
     """Return the validation errors for a state that holds an integer and for one that holds a NumPy array."""
     import numpy as np
 
     from ciuic_trainer.checkpoint import _require_loadable
     from ciuic_trainer.train.base.errors import TrainerError
 
-    said = []
+    errors = []
     for place in (7, np.arange(3)):
         cursor: Any = SimpleNamespace(state_dict=lambda place=place: {"place": place})
         try:
             _require_loadable([cursor])
-            said.append("")
+            errors.append("")
         except TrainerError as error:
-            said.append(str(error))
-    return said
+            errors.append(str(error))
+    return errors
 
 
 def test_unloadable_state_is_rejected(context: ForkServerContext) -> None:
-    number, array = call(context, refusals)
+    number, array = call(context, collect_validation_errors)
     assert not number
     assert array.startswith("the state_dict of SimpleNamespace has a numpy")
     assert array.endswith("give it numbers, strings, lists, dicts and tensors alone")
 
 
-def growth_of_a_partly_frozen_model() -> tuple[int, int]:
+def measure_moment_bytes() -> tuple[int, int]:
     """Return the estimated and actual size of the Adam moments in bytes."""
     import torch
 
@@ -50,19 +50,21 @@ def growth_of_a_partly_frozen_model() -> tuple[int, int]:
 
     frozen, trained = torch.nn.Linear(64, 64).requires_grad_(False), torch.nn.Linear(64, 8)
     optimizer = torch.optim.AdamW([*frozen.parameters(), *trained.parameters()])
-    foreseen = _estimate_moment_bytes([optimizer])
+    estimated = _estimate_moment_bytes([optimizer])
     trained(frozen(torch.ones(64))).sum().backward()
     optimizer.step()
-    return foreseen, sum(moment.nbytes for one in optimizer.state.values() for moment in one.values() if moment.dim())
+    return estimated, sum(
+        moment.nbytes for state in optimizer.state.values() for moment in state.values() if moment.dim()
+    )
 
 
 def test_moment_estimate_ignores_frozen_parameters(context: ForkServerContext) -> None:
     """An overestimate would reject a script that trains only a few layers of a large model."""
-    foreseen, came = call(context, growth_of_a_partly_frozen_model)
-    assert foreseen == came > 0
+    estimated, actual = call(context, measure_moment_bytes)
+    assert estimated == actual > 0
 
 
-def keep_without_an_agent() -> int:
+def save_without_an_agent() -> int:
     import torch
 
     from ciuic_trainer import checkpoint
@@ -74,10 +76,10 @@ def keep_without_an_agent() -> int:
 
 
 def test_checkpointing_is_disabled_without_an_agent(context: ForkServerContext) -> None:
-    assert call(context, keep_without_an_agent) == 0
+    assert call(context, save_without_an_agent) == 0
 
 
-def keep_without_a_group(folder: Path) -> int:
+def save_without_a_group(folder: Path) -> int:
     import torch
 
     from ciuic_trainer import checkpoint
@@ -90,10 +92,10 @@ def keep_without_a_group(folder: Path) -> int:
 
 
 def test_one_rank_needs_no_process_group(context: ForkServerContext, tmp_path: Path) -> None:
-    assert call(context, keep_without_a_group, tmp_path) == 0
+    assert call(context, save_without_a_group, tmp_path) == 0
 
 
-def rates(folder: Path) -> list[float]:
+def collect_learning_rates(folder: Path) -> list[float]:
     """Return the learning rate after a checkpoint, without and with a restart. Only the engine is passed to the API."""
     import deepspeed
     import torch
@@ -110,7 +112,7 @@ def rates(folder: Path) -> list[float]:
         "zero_optimization": {"stage": 3},
         "scheduler": {"type": "WarmupLR", "params": warmup},
     }
-    found = []
+    learning_rates = []
     for restored in (None, CheckpointId(3, 1)):
         os.environ |= replace(env, restore=restored).to_environ()
         checkpoint._get_checkpointer.cache_clear()
@@ -123,12 +125,12 @@ def rates(folder: Path) -> list[float]:
             engine.backward(engine(torch.ones(1, 4)).sum())
             engine.step()
             checkpoint.save(step, engine, final=step == 3)
-        found += engine.get_lr()
-    return found
+        learning_rates += engine.get_lr()
+    return learning_rates
 
 
 def test_engine_scheduler_is_restored(context: ForkServerContext, tmp_path: Path) -> None:
-    uninterrupted, restarted = call(context, rates, tmp_path)
+    uninterrupted, restarted = call(context, collect_learning_rates, tmp_path)
     assert restarted == uninterrupted > 0
 
 
@@ -136,14 +138,14 @@ def make_pools() -> int:
     """Create worker pools as a script might for tokenization, and return the number of SIGTERMs handled."""
     from ciuic_trainer.checkpoint import _reset_signal_in_children
 
-    asked: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: asked.append(number))
+    signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     _reset_signal_in_children(signal.SIGTERM)
     for _ in range(30):
         with multiprocessing.get_context("fork").Pool(4) as pool:
             pool.map(abs, range(100))
     os.kill(os.getpid(), signal.SIGTERM)
-    return len(asked)
+    return len(signals)
 
 
 def test_worker_pools_can_terminate(context: ForkServerContext) -> None:

@@ -16,14 +16,14 @@ pytestmark = pytest.mark.component
 RANKS = 2
 
 
-def one_has_little(limit_bytes: int) -> None:
+def limit_memory_of_rank_1(limit_bytes: int) -> None:
     from ciuic_trainer.system import cgroup_memory
 
-    def look() -> cgroup_memory.MemoryStats:
+    def read_fake_stats() -> cgroup_memory.MemoryStats:
         return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
 
     if os.environ["RANK"] == "1":
-        cgroup_memory.read_memory_stats = look  # type: ignore[assignment]
+        cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
 
 
 def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
@@ -36,7 +36,9 @@ def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext
     }
     with job(context, tmp_path, training, memory_every=2) as running:
         shortest = estimate_memory(running.training, RANKS, cpu=True).device
-        first = running.start(1, patch=partial(one_has_little, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION)))
+        first = running.start(
+            1, patch=partial(limit_memory_of_rank_1, int(RANKS * 1.01 * shortest / AUTO_MEMORY_FRACTION))
+        )
         assert first.wait() == (0, 0), first.outputs()
         assert f"micro-batch size 1 and sequence length {MIN_AUTO_SEQUENCE_LENGTH}\n" in first.output(0)
         later = running.start(2, restore=CheckpointId(2, 1))

@@ -20,23 +20,23 @@ from tests.support.workloads.injections import inject_at_steps
 
 pytestmark = pytest.mark.component
 
-RUNS_SECONDS = 0.0005
+TIME_SLICE_SECONDS = 0.0005
 """The time slice is much shorter than a step's compute time, so every step is affected."""
-SLOWER = 8
+PAUSE_FACTOR = 8
 """The rank is paused for this multiple of the time that it actually ran."""
 STEP = {"microBatchSize": 4, "gradientAccumulation": 1}
 """This batch takes at least 20 ms to compute, so even a late pause affects it."""
 
 
 @contextmanager
-def slowed(attempt: Attempt, rank: int) -> Iterator[None]:
-    over = threading.Event()
+def throttle_rank(attempt: Attempt, rank: int) -> Iterator[None]:
+    finished = threading.Event()
 
     def slow() -> None:
         runs_since = time.monotonic()
-        while not over.wait(RUNS_SECONDS):
+        while not finished.wait(TIME_SLICE_SECONDS):
             attempt.send(rank, signal.SIGSTOP)
-            time.sleep(SLOWER * (time.monotonic() - runs_since))
+            time.sleep(PAUSE_FACTOR * (time.monotonic() - runs_since))
             attempt.send(rank, signal.SIGCONT)
             runs_since = time.monotonic()
 
@@ -45,7 +45,7 @@ def slowed(attempt: Attempt, rank: int) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        finished.set()
         thread.join()
 
 
@@ -55,22 +55,22 @@ def test_only_the_straggler_reports_a_longer_compute_time(
     with job(context, tmp_path, {"steps": 1_000_000, "data": {"path": str(data)}, **STEP}) as running:
         attempt = running.start(1)
         attempt.reach(WINDOW_STEPS)
-        before = work_seconds(attempt)
+        before = read_compute_seconds(attempt)
         assert min(before) > 0
-        with slowed(attempt, 1):
+        with throttle_rank(attempt, 1):
             until(lambda: is_slower(attempt, 1.5 * DETECTION_RATIO))
-        print(f"compute seconds: {before} before, {work_seconds(attempt)} with rank 1 slowed")
+        print(f"compute seconds: {before} before, {read_compute_seconds(attempt)} with rank 1 slowed")
 
 
-def work_seconds(attempt: Attempt) -> list[float]:
+def read_compute_seconds(attempt: Attempt) -> list[float]:
     """Return each rank's median compute time in seconds."""
-    return [found.compute_seconds for env in attempt.envs if (found := ProgressReader(env.progress_file).read())]
+    return [progress.compute_seconds for env in attempt.envs if (progress := ProgressReader(env.progress_file).read())]
 
 
 def is_slower(attempt: Attempt, times: float) -> bool:
     assert all(process.is_alive() for process in attempt.processes), attempt.outputs()
-    found = work_seconds(attempt)
-    return len(found) == 2 and found[1] > times * found[0] > 0
+    seconds = read_compute_seconds(attempt)
+    return len(seconds) == 2 and seconds[1] > times * seconds[0] > 0
 
 
 def test_injected_slowdown_increases_compute_time(context: ForkServerContext, data: Path, tmp_path: Path) -> None:

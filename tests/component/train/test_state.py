@@ -32,9 +32,9 @@ MAY_DIFFER = {
 """These attribute paths may differ. Each value explains why training does not depend on them."""
 
 
-def states(folder: Path, attempt: int, rank: int) -> dict[str, str]:
-    found: dict[str, str] = json.loads((folder / f"state-{attempt}-{rank}").read_text())
-    return {path: value for path, value in found.items() if not re.match(rf"({'|'.join(MAY_DIFFER)})(\.|$)", path)}
+def read_state(folder: Path, attempt: int, rank: int) -> dict[str, str]:
+    values: dict[str, str] = json.loads((folder / f"state-{attempt}-{rank}").read_text())
+    return {path: value for path, value in values.items() if not re.match(rf"({'|'.join(MAY_DIFFER)})(\.|$)", path)}
 
 
 def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
@@ -47,9 +47,11 @@ def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, 
             applied = {record["step"]: record["applied"] for record in attempt.records("step")}
             assert applied[RESTORED + 1], "the step must update the weights"
     for rank in range(running.world_size):
-        went_on, restored = states(tmp_path, 1, rank), states(tmp_path, 2, rank)
-        assert {"state.step", "engine._zero.loss_scaler.cur_scale"} <= went_on.keys()
-        assert any(path.endswith(".exp_avg") for path in went_on)
-        other = [path for path in sorted({*went_on, *restored}) if went_on.get(path) != restored.get(path)]
-        lines = "\n".join(f"{path}: {went_on.get(path)}, restored {restored.get(path)}" for path in other)
-        assert not other, f"add this state to the checkpoint (state.py), or justify it in MAY_DIFFER:\n{lines}"
+        uninterrupted, restored = read_state(tmp_path, 1, rank), read_state(tmp_path, 2, rank)
+        assert {"state.step", "engine._zero.loss_scaler.cur_scale"} <= uninterrupted.keys()
+        assert any(path.endswith(".exp_avg") for path in uninterrupted)
+        mismatches = [
+            path for path in sorted({*uninterrupted, *restored}) if uninterrupted.get(path) != restored.get(path)
+        ]
+        lines = "\n".join(f"{path}: {uninterrupted.get(path)}, restored {restored.get(path)}" for path in mismatches)
+        assert not mismatches, f"add this state to the checkpoint (state.py), or justify it in MAY_DIFFER:\n{lines}"

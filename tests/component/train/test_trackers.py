@@ -46,11 +46,11 @@ def test_wandb_and_mlflow_metrics_round_trip(tmp_path: Path) -> None:
         str(tmp_path / "packages"),
     ]
     subprocess.run([*install, "--python", sys.executable, *PACKAGES], check=True)
-    places = os.pathsep.join([os.environ["PYTHONPATH"], str(tmp_path / "packages")])
+    python_path = os.pathsep.join([os.environ["PYTHONPATH"], str(tmp_path / "packages")])
 
     def run(script: str) -> str:
         command = [sys.executable, "-c", script, str(tmp_path)]
-        environment = os.environ | {"PYTHONPATH": places}
+        environment = os.environ | {"PYTHONPATH": python_path}
         return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=environment).stdout
 
     run(WRITE)

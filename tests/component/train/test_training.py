@@ -20,7 +20,7 @@ from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.checkpointing.shard_format import parse_shard
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.ipc import messages
-from tests.component.train.test_guards import all_of
+from tests.component.train.test_guards import receive_all
 from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
@@ -31,7 +31,7 @@ STEPS = 40
 WORLD_SIZE = 2
 
 
-ADAPTIVE = {"windowSteps": 4, "minImprovement": 0.08}
+PLATEAU = {"windowSteps": 4, "minImprovement": 0.08}
 STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
 """The stages take effect before and after the steps at which the test interrupts training."""
 
@@ -43,7 +43,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
         "data": {"path": str(data)},
         "gradientAccumulation": 2,
         "accumulation": {"mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
-        "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": ADAPTIVE},
+        "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
         "eval": {"everySteps": 20, "batches": 2},
     } | changes
 
@@ -79,16 +79,16 @@ def test_all_ranks_log_every_step_once(clean: tuple[Job, Attempt]) -> None:
 
 def test_learning_rate_is_the_schedule_times_all_factors(clean: tuple[Job, Attempt]) -> None:
     plan, layers = clean[0].training.learning_rate, 3
-    warmups = [compute_warmup_steps(plan, band, layers) for band in group_layers(plan, layers)]
-    annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
-    by_annealing = 1.0
+    warmups = [compute_warmup_steps(plan, group, layers) for group in group_layers(plan, layers)]
+    reductions = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
+    plateau_factor = 1.0
     for record in clean[1].records("step"):
         step, by_accumulation = record["step"], math.sqrt(record["micro_steps"] / 2)
         planned = [compute_learning_rate(plan, step, STEPS, warmup) for warmup in warmups]
-        expected = [rate * by_accumulation * by_annealing for rate in (min(planned), max(planned))]
+        expected = [rate * by_accumulation * plateau_factor for rate in (min(planned), max(planned))]
         assert [record["learning_rate_lowest"], record["learning_rate"]] == pytest.approx(expected), step
-        by_annealing = annealed.get(step, by_annealing)
-    assert by_annealing < 1 and len({record["micro_steps"] for record in clean[1].records("step")}) == 3
+        plateau_factor = reductions.get(step, plateau_factor)
+    assert plateau_factor < 1 and len({record["micro_steps"] for record in clean[1].records("step")}) == 3
 
 
 def test_step_time_and_memory_are_logged(clean: tuple[Job, Attempt]) -> None:
@@ -116,8 +116,8 @@ def test_tracker_files_are_written(clean: tuple[Job, Attempt]) -> None:
     for rank in range(WORLD_SIZE):
         name = f"rank-{rank:05d}.jsonl"
         assert (logs / name).read_text() == (attempt.folder / name).read_text()
-    (curves,) = logs.glob("**/*tfevents*")
-    assert b"loss" in curves.read_bytes()
+    (event_file,) = logs.glob("**/*tfevents*")
+    assert b"loss" in event_file.read_bytes()
 
 
 def test_best_checkpoint_is_recorded(clean: tuple[Job, Attempt]) -> None:
@@ -144,8 +144,8 @@ def test_losses_are_identical_after_kill_stop_and_resume(
     clean: tuple[Job, Attempt], context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
     with job(context, tmp_path, training(data), memory_every=10, checkpoint_every=1000) as running:
-        held = partial(inject_at_steps, {13: "stop"})
-        killed = running.start(1, patch=held)
+        pause = partial(inject_at_steps, {13: "stop"})
+        killed = running.start(1, patch=pause)
         killed.stand_still()
         until(lambda: running.held(1))
         killed.send(1, signal.SIGKILL)
@@ -154,7 +154,7 @@ def test_losses_are_identical_after_kill_stop_and_resume(
         assert codes[1] == -signal.SIGKILL and codes[0] != 0, "the surviving rank must fail too"
         assert running.newest() == CheckpointId(10, 1)
 
-        stopped = running.start(2, restore=running.newest(), patch=held)
+        stopped = running.start(2, restore=running.newest(), patch=pause)
         stopped.stand_still()
         stopped.send(0, signal.SIGTERM)
         stopped.send(0, signal.SIGCONT)
@@ -165,16 +165,16 @@ def test_losses_are_identical_after_kill_stop_and_resume(
             newest = running.held(rank)[0]
             assert (newest.checkpoint, newest.persist) == (CheckpointId(last, 2), True)
 
-        as_if_downloaded(running, CheckpointId(last, 2))
+        simulate_download(running, CheckpointId(last, 2))
         resumed = running.start(3, restore=CheckpointId(last, 2))
         assert resumed.wait() == (0, 0), resumed.outputs()
 
     assert min(stopped.losses()) == 11 and min(resumed.losses()) == last + 1
     assert killed.losses() | stopped.losses() | resumed.losses() == clean[1].losses()
-    annealed = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
-    assert 10 < min(annealed) < last < max(annealed), "the rate must drop before and after the stop"
+    reductions = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
+    assert 10 < min(reductions) < last < max(reductions), "the rate must drop before and after the stop"
     parts = (killed, stopped, resumed)
-    assert annealed == {r["step"]: r["factor"] for part in parts for r in part.records("lr-reduced")}
+    assert reductions == {r["step"]: r["factor"] for part in parts for r in part.records("lr-reduced")}
     assert killed.evaluations() | stopped.evaluations() | resumed.evaluations() == clean[1].evaluations()
     for name in ("parameters.0", "parameters.1", "exp_avg.0", "exp_avg_sq.0", "rng.torch"):
         for rank in (0, 1):
@@ -193,7 +193,7 @@ def test_a_changed_schedule_regroups_the_parameters(context: ForkServerContext, 
         assert all(low < high for low, high in rates)
 
 
-def rate_factor_without_adaptive() -> float:
+def lr_factor_without_plateau() -> float:
     """Return the learning rate factor of a job that resumes with reduceOnPlateau turned off."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.optim.reduce_on_plateau import PlateauState
@@ -204,29 +204,29 @@ def rate_factor_without_adaptive() -> float:
     return compute_lr_factor(state, changed, changed.get_micro_steps())
 
 
-def best_before_and_after() -> list[float | None]:
+def collect_best_losses() -> list[float | None]:
     """Return the best losses after resuming with the same and then a larger evaluation set."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.trainer import apply_spec_changes
 
     best = CheckpointId(60, 1)
-    state, found = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
+    state, results = TrainState(best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
     for samples in (4, 4, 8):
         apply_spec_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
         assert state.best_checkpoint == best
-        found += [state.best_eval_loss, state.best_checkpoint_loss]
-    return found
+        results += [state.best_eval_loss, state.best_checkpoint_loss]
+    return results
 
 
 def test_best_loss_is_reset_when_the_evaluation_set_changes(context: ForkServerContext) -> None:
-    assert call(context, best_before_and_after) == [5.5, 5.5, 5.5, 5.5, None, None]
+    assert call(context, collect_best_losses) == [5.5, 5.5, 5.5, 5.5, None, None]
 
 
 def test_disabling_reduce_on_plateau_restores_the_scheduled_rate(context: ForkServerContext) -> None:
-    assert call(context, rate_factor_without_adaptive) == 1.0
+    assert call(context, lr_factor_without_plateau) == 1.0
 
 
-def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
+def collect_source_positions() -> list[tuple[int, ...]]:
     """Change the source weights. Return the source positions before, after and twelve samples later, and the baseline size."""
     from ciuic_trainer.train.checkpoints.state import TrainState
     from ciuic_trainer.train.data.mixture import Mixture
@@ -251,10 +251,10 @@ def samples_of_sources_before_and_after() -> list[tuple[int, ...]]:
 
 
 def test_sources_keep_their_positions_when_weights_change(context: ForkServerContext) -> None:
-    assert call(context, samples_of_sources_before_and_after) == [(40, 20), (40, 20), (43, 29), (0,)]
+    assert call(context, collect_source_positions) == [(40, 20), (40, 20), (43, 29), (0,)]
 
 
-def other_value(shard: memoryview) -> None:
+def corrupt_moment(shard: memoryview) -> None:
     moments = parse_shard(shard).data("exp_avg.0").cast("f")
     moments[0] += 1
 
@@ -263,7 +263,7 @@ def other_value(shard: memoryview) -> None:
     ("altered", "text", "sentence"),
     [
         (
-            other_value,
+            corrupt_moment,
             None,
             "parameters or optimizer state differ from what was saved, although the shard's checksum is valid",
         ),
@@ -286,7 +286,7 @@ def test_damaged_or_incompatible_checkpoint_is_rejected(
         tokenize([tmp_path / "text"], data, Options(vocabulary=512, document_lines=8, held_out_every=10))
     newest = clean[0].newest()
     with job(context, tmp_path, training(data)) as running:
-        bring(running, newest, shards(clean[0], newest), altered)
+        install_shards(running, newest, read_shards(clean[0], newest), altered)
         refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
         assert refused.wait() == (1, 1), refused.outputs()
     assert sentence in refused.output(0)
@@ -297,43 +297,43 @@ def test_only_the_rank_with_a_damaged_shard_reports_it(
 ) -> None:
     """The report prevents restoring the same shard again. The other ranks send none, because their nodes are healthy."""
     newest = clean[0].newest()
-    held = shards(clean[0], newest)
-    other_value(memoryview(held[1]))
+    payloads = read_shards(clean[0], newest)
+    corrupt_moment(memoryview(payloads[1]))
     with job(context, tmp_path, training(data)) as running:
-        bring(running, newest, held)
+        install_shards(running, newest, payloads)
         refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
         receiver = messages.bind(refused.folder / "messages")
         assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
-        told = [one for one in all_of(receiver) if isinstance(one, messages.RestoreFailed)]
-    assert [(one.rank, one.failure.checkpoint) for one in told] == [(1, newest)]
+        reports = [report for report in receive_all(receiver) if isinstance(report, messages.RestoreFailed)]
+    assert [(report.rank, report.failure.checkpoint) for report in reports] == [(1, newest)]
     assert "the checkpoint shard of another rank differs from what was saved" in refused.output(0)
 
 
-def as_if_downloaded(running: Job, checkpoint: CheckpointId) -> None:
+def simulate_download(running: Job, checkpoint: CheckpointId) -> None:
     """Move the shards into new, empty memory tiers."""
-    held = shards(running, checkpoint)
+    payloads = read_shards(running, checkpoint)
     for rank in range(WORLD_SIZE):
         running.tier_folder(rank).rename(running.folder / f"lost-{rank}")
-    bring(running, checkpoint, held)
+    install_shards(running, checkpoint, payloads)
 
 
-def shards(of: Job, checkpoint: CheckpointId) -> list[bytearray]:
-    found = []
+def read_shards(running: Job, checkpoint: CheckpointId) -> list[bytearray]:
+    results = []
     for rank in range(WORLD_SIZE):
-        pinned, payload = of.tier(rank).open_verified(checkpoint)
+        pinned, payload = running.tier(rank).open_verified(checkpoint)
         with pinned:
-            found.append(bytearray(payload))
-    return found
+            results.append(bytearray(payload))
+    return results
 
 
-def bring(
+def install_shards(
     running: Job,
     checkpoint: CheckpointId,
-    held: list[bytearray],
+    payloads: list[bytearray],
     alter: Callable[[memoryview], None] | None = None,
 ) -> None:
     """Write shards to the memory tiers, as the agent does after a download from S3."""
-    for rank, shard in enumerate(held):
+    for rank, shard in enumerate(payloads):
         if alter is not None:
             alter(memoryview(shard))
         tier = MemoryTier(running.tier_folder(rank), rank, WORLD_SIZE)

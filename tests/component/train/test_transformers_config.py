@@ -35,12 +35,12 @@ def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, bill
 
 def test_deepseek_v3_matches_the_published_config() -> None:
     """The defaults in transformers equal the published config.json."""
-    ours, published = (
+    actual, published = (
         build_transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict(),
         DeepseekV3Config().to_dict(),
     )
-    unlike = {name for name in ours if ours[name] != published.get(name)}
-    assert unlike <= {"use_cache", "num_nextn_predict_layers"}, unlike
+    differing = {name for name in actual if actual[name] != published.get(name)}
+    assert differing <= {"use_cache", "num_nextn_predict_layers"}, differing
 
 
 @pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
@@ -96,14 +96,14 @@ def test_a_model_without_positions_takes_samples_of_any_length() -> None:
 def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
     """A BatchNorm would need conversion to SyncBatchNorm. Only vision components have one, and they are not built."""
     folder = Path(models.__file__).parent
-    named = [
+    candidates = [
         model_type
         for model_type in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
         for file in (folder / model_type_to_module_name(model_type)).glob("modeling_*.py")
         if "BatchNorm" in file.read_text()
     ]
-    assert named, "the search must find the model sources"
-    for model_type in named:
+    assert candidates, "the search must find the model sources"
+    for model_type in candidates:
         with torch.device("meta"):
             built = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type))
         assert [name for name, module in built.named_modules() if "BatchNorm" in type(module).__name__] == [], (

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
-from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.builders import quiet
 from tests.support.processes.ranks import Job, job
@@ -19,31 +19,31 @@ pytestmark = pytest.mark.component
 STEP = 16
 
 
-def everywhere(running: Job) -> set[CheckpointId]:
+def list_complete_snapshots(running: Job) -> set[CheckpointId]:
     """Return the snapshots that the operator considers complete."""
     reports = {
-        rank: quiet(rank, 4, local_checkpoints=tuple(held.checkpoint for held in running.held(rank)))
+        rank: quiet(rank, 4, local_checkpoints=tuple(snapshot.checkpoint for snapshot in running.held(rank)))
         for rank in range(2)
     }
     return find_complete_snapshots(reports, 2)
 
 
 def test_restored_shards_come_from_one_attempt(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    with job(context, tmp_path, training(data, **LITTLE | {"steps": STEP + 2}), memory_every=1) as running:
+    with job(context, tmp_path, training(data, **SHORT_RUN | {"steps": STEP + 2}), memory_every=1) as running:
         second = running.start(2, patch=partial(kill_before_snapshot, 1, STEP, 1.1))
         assert second.wait()[1] == -9, second.outputs()
-        assert max(everywhere(running)) == CheckpointId(STEP - 1, 2)
+        assert max(list_complete_snapshots(running)) == CheckpointId(STEP - 1, 2)
         third = running.start(3, CheckpointId(STEP - 1, 2), partial(kill_before_snapshot, 0, STEP, 0.9))
         assert third.wait()[0] == -9, third.outputs()
-        newest = [max(held.checkpoint for held in running.held(rank)) for rank in range(2)]
+        newest = [max(snapshot.checkpoint for snapshot in running.held(rank)) for rank in range(2)]
         assert newest == [CheckpointId(STEP, 2), CheckpointId(STEP, 3)], (
             "the ranks have the step from different attempts"
         )
-        assert max(everywhere(running)) == CheckpointId(STEP - 1, 2)
-        fourth = running.start(4, max(everywhere(running)))
+        assert max(list_complete_snapshots(running)) == CheckpointId(STEP - 1, 2)
+        fourth = running.start(4, max(list_complete_snapshots(running)))
         assert fourth.wait() == (0, 0), fourth.outputs()
     digests = [
-        {record["parameters_digest"] for record in one.records("checkpoint", rank) if record["step"] == STEP}
-        for rank, one in enumerate((second, third))
+        {record["parameters_digest"] for record in attempt.records("checkpoint", rank) if record["step"] == STEP}
+        for rank, attempt in enumerate((second, third))
     ]
     assert digests[0] and digests[1] and digests[0] != digests[1], "the attempts must have different state"

@@ -13,7 +13,7 @@ import torch
 from ciuic_api.training.spec import Training
 from ciuic_trainer.train.base.device import Device
 from ciuic_trainer.train.metrics.mfu import UsageMeter, tokens_per_second_at_peak
-from tests.component.train.test_deepspeed import LITTLE
+from tests.component.train.test_deepspeed import SHORT_RUN
 from tests.component.train.test_training import training
 from tests.support.processes.ranks import job
 
@@ -24,8 +24,8 @@ LLAMA = {"model_type": "llama", "vocab_size": 9, "hidden_size": 8, "num_hidden_l
 
 
 def test_peak_throughput_of_v2_lite_on_8_gpus() -> None:
-    found = tokens_per_second_at_peak(LITE, 989e12, 8)
-    assert found == pytest.approx(8 * 989e12 / (6 * 2.4e9 + 6 * 27 * 16 * 320 * 4096), rel=0.05)
+    actual = tokens_per_second_at_peak(LITE, 989e12, 8)
+    assert actual == pytest.approx(8 * 989e12 / (6 * 2.4e9 + 6 * 27 * 16 * 320 * 4096), rel=0.05)
 
 
 def test_mfu_is_omitted_if_flops_are_unknown() -> None:
@@ -35,13 +35,13 @@ def test_mfu_is_omitted_if_flops_are_unknown() -> None:
     assert usage.peak_flops is None and list(usage.measure_step(1000.0)) == ["memory_bytes"]
 
 
-def say_when_emptied() -> None:
+def print_cache_releases() -> None:
     """Print a line whenever the cache is emptied, using a fake CUDA module because a CPU has no cache."""
     device: Any = importlib.import_module("ciuic_trainer.train.base.device")
-    ours = device.Device.empty_cache
+    original = device.Device.empty_cache
 
     def empty_cache(_: Any) -> None:
-        ours(Device(torch.device("cuda"), SimpleNamespace(empty_cache=lambda: print("emptied", flush=True)), ""))
+        original(Device(torch.device("cuda"), SimpleNamespace(empty_cache=lambda: print("emptied", flush=True)), ""))
 
     device.Device.empty_cache = empty_cache
 
@@ -49,9 +49,9 @@ def say_when_emptied() -> None:
 def test_caches_are_emptied_before_the_first_step_and_after_evaluations(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    fields = training(data, **LITTLE | {"steps": 4, "eval": {"everySteps": 2, "batches": 1}})
+    fields = training(data, **SHORT_RUN | {"steps": 4, "eval": {"everySteps": 2, "batches": 1}})
     with job(context, tmp_path, fields) as running:
-        attempt = running.start(1, patch=say_when_emptied)
+        attempt = running.start(1, patch=print_cache_releases)
         assert attempt.wait() == (0, 0), attempt.outputs()
-        found = re.findall(r"^(emptied|step \d)", attempt.output(0), re.MULTILINE)
-    assert found == ["emptied", "emptied", "step 1", "step 2", "emptied", "step 3", "step 4", "emptied"]
+        actual = re.findall(r"^(emptied|step \d)", attempt.output(0), re.MULTILINE)
+    assert actual == ["emptied", "emptied", "step 1", "step 2", "emptied", "step 3", "step 4", "emptied"]

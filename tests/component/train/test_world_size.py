@@ -30,7 +30,10 @@ SAMPLES = 12
 """The global batch size is the same for every world size, so losses differ only by summation order."""
 TOLERANCE = 2e-4
 SIZES = (1, 2, 3)
-OTHERWISE = {"microBatchSize": "auto", "deepspeed": {"zero_optimization": {"stage": 1, "overlap_comm": True}}}
+THREE_RANK_OVERRIDES = {
+    "microBatchSize": "auto",
+    "deepspeed": {"zero_optimization": {"stage": 1, "overlap_comm": True}},
+}
 """The three-rank job uses these settings, because ZeRO stage and micro-batch size must not affect losses or checkpoints."""
 
 
@@ -42,7 +45,7 @@ def training(data: Path, world_size: int) -> dict[str, Any]:
         "microBatchSize": samples,
         "learningRate": {"warmup": "LayerWise", "warmupSteps": 4},
         "eval": {"everySteps": 0},
-    } | (OTHERWISE | {"gradientAccumulation": samples} if world_size == 3 else {})
+    } | (THREE_RANK_OVERRIDES | {"gradientAccumulation": samples} if world_size == 3 else {})
 
 
 @dataclass
@@ -109,7 +112,9 @@ def digest(attempt: Attempt, step: int) -> str:
     return f"{sum(parts) % 2**64:016x}"
 
 
-def goes_on(run: Run, saved: CheckpointId, written: Attempt, size: int, whole: dict[int, float]) -> Iterator[Job]:
+def resume_and_compare(
+    run: Run, saved: CheckpointId, written: Attempt, size: int, baseline: dict[int, float]
+) -> Iterator[Job]:
     """Resume `saved` on `size` ranks, train to the end and compare the losses with an uninterrupted baseline."""
     with run.job(size) as running:
         attempt = run.start(running, saved)
@@ -119,8 +124,8 @@ def goes_on(run: Run, saved: CheckpointId, written: Attempt, size: int, whole: d
         losses = attempt.losses()
         assert list(losses) == list(range(saved.step + 1, STEPS + 1))
         if size == len(written.envs):
-            assert losses == {step: whole[step] for step in losses}, "the same world size must be bitwise exact"
-        assert losses == pytest.approx({step: whole[step] for step in losses}, abs=TOLERANCE)
+            assert losses == {step: baseline[step] for step in losses}, "the same world size must be bitwise exact"
+        assert losses == pytest.approx({step: baseline[step] for step in losses}, abs=TOLERANCE)
         yield running
 
 
@@ -135,36 +140,36 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
         first.send(0, signal.SIGKILL)
         assert 0 not in first.wait()
         saved = run.upload(running, CheckpointId(EVERY, run.attempts))
-    whole = clean.losses()
-    assert min(abs(whole[step] - whole[step + 1]) for step in range(1, STEPS)) > 10 * TOLERANCE, (
+    baseline = clean.losses()
+    assert min(abs(baseline[step] - baseline[step + 1]) for step in range(1, STEPS)) > 10 * TOLERANCE, (
         "consecutive losses must be distinguishable"
     )
-    for _ in goes_on(run, saved, first, 1, whole):
+    for _ in resume_and_compare(run, saved, first, 1, baseline):
         pass
-    for running in goes_on(run, saved, first, 3, whole):
+    for running in resume_and_compare(run, saved, first, 3, baseline):
         later = run.upload(running, CheckpointId(2 * EVERY, run.attempts))
-        for _ in goes_on(run, later, running.started[-1], 2, whole):
+        for _ in resume_and_compare(run, later, running.started[-1], 2, baseline):
             pass
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
 def test_killed_anywhere_and_restored_at_every_size(run: Run, seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for before in SIZES:
         with run.job(before) as running:
             clean = run.start(running)
             assert clean.wait() == (0,) * before, clean.outputs()
         with run.job(before) as running:
             killed = run.start(running)
-            killed.reach(chance.randrange(EVERY + 1, STEPS))  # The snapshot of step EVERY exists by then.
-            killed.send(chance.randrange(before), signal.SIGKILL)
+            killed.reach(rng.randrange(EVERY + 1, STEPS))  # The snapshot of step EVERY exists by then.
+            killed.send(rng.randrange(before), signal.SIGKILL)
             assert 0 not in killed.wait()
             saved = run.upload(running, running.newest())
-        for after in _shuffled(chance, SIZES):
-            for _ in goes_on(run, saved, killed, after, clean.losses()):
+        for after in _shuffled(rng, SIZES):
+            for _ in resume_and_compare(run, saved, killed, after, clean.losses()):
                 pass
 
 
-def _shuffled(chance: random.Random, sizes: Sequence[int]) -> list[int]:
-    return chance.sample(sizes, len(sizes))
+def _shuffled(rng: random.Random, sizes: Sequence[int]) -> list[int]:
+    return rng.sample(sizes, len(sizes))

@@ -24,14 +24,14 @@ def write_state(folder: Path, before_step: int) -> None:
     stepper: Any = importlib.import_module("ciuic_trainer.train.step").Stepper
     original = stepper.run_step
 
-    def make(self: Any, *arguments: Any) -> Any:
-        loop = vars(sys._getframe(1).f_locals["self"])
-        if loop["state"].step + 1 == before_step:
-            (folder / f"state-{self.env.attempt}-{self.env.rank}").write_text(json.dumps(walk(dict(loop))))
-        _draw()
+    def run_step(self: Any, *arguments: Any) -> Any:
+        trainer = vars(sys._getframe(1).f_locals["self"])
+        if trainer["state"].step + 1 == before_step:
+            (folder / f"state-{self.env.attempt}-{self.env.rank}").write_text(json.dumps(walk(dict(trainer))))
+        _advance_rngs()
         return original(self, *arguments)
 
-    stepper.run_step = make
+    stepper.run_step = run_step
 
 
 def walk(roots: dict[str, Any]) -> dict[str, str]:
@@ -41,52 +41,52 @@ def walk(roots: dict[str, Any]) -> dict[str, str]:
 
     generators = {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state()}
     todo: deque[tuple[str, Any]] = deque((roots | {"generators": generators}).items())
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     seen: dict[int, Any] = {}  # Holding references prevents reuse of object IDs.
     while todo:
-        path, thing = todo.popleft()
-        if isinstance(thing, PLAIN):
-            found[path] = repr(thing)
+        path, node = todo.popleft()
+        if isinstance(node, PLAIN):
+            values[path] = repr(node)
             continue
-        if id(thing) in seen or isinstance(thing, OPAQUE):
+        if id(node) in seen or isinstance(node, OPAQUE):
             continue
-        seen[id(thing)] = thing
-        if isinstance(thing, torch.Tensor):
-            found[path] = _digest(thing.detach().cpu().reshape(-1).view(torch.uint8).numpy())
-        elif isinstance(thing, np.ndarray):
-            found[path] = _digest(thing)
-        todo.extend((f"{path}.{name}", part) for name, part in _parts(thing))
-    return found
+        seen[id(node)] = node
+        if isinstance(node, torch.Tensor):
+            values[path] = _digest(node.detach().cpu().reshape(-1).view(torch.uint8).numpy())
+        elif isinstance(node, np.ndarray):
+            values[path] = _digest(node)
+        todo.extend((f"{path}.{name}", part) for name, part in _iter_children(node))
+    return values
 
 
-def _parts(thing: Any) -> Iterator[tuple[Any, Any]]:
-    if isinstance(thing, (dict, types.MappingProxyType)):
+def _iter_children(node: Any) -> Iterator[tuple[Any, Any]]:
+    if isinstance(node, (dict, types.MappingProxyType)):
         # Object keys, such as parameters, are named by their index.
         yield from (
-            (key if isinstance(key, PLAIN) else number, value) for number, (key, value) in enumerate(thing.items())
+            (key if isinstance(key, PLAIN) else number, value) for number, (key, value) in enumerate(node.items())
         )
-    elif isinstance(thing, (list, tuple, deque)):
-        yield from enumerate(thing)
-    elif isinstance(thing, (set, frozenset)):
-        yield from enumerate(sorted(thing, key=repr))
-    elif isinstance(thing, types.FunctionType):
-        cells = zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True)
+    elif isinstance(node, (list, tuple, deque)):
+        yield from enumerate(node)
+    elif isinstance(node, (set, frozenset)):
+        yield from enumerate(sorted(node, key=repr))
+    elif isinstance(node, types.FunctionType):
+        cells = zip(node.__code__.co_freevars, node.__closure__ or (), strict=True)
         yield from ((name, cell.cell_contents) for name, cell in cells)
-    elif isinstance(thing, types.MethodType):
-        yield "self", thing.__self__
-    elif isinstance(thing, functools.partial):
-        yield from (("function", thing.func), ("arguments", thing.args), ("options", thing.keywords))
-    yield from getattr(thing, "__dict__", {}).items()
-    for kind in type(thing).__mro__:
+    elif isinstance(node, types.MethodType):
+        yield "self", node.__self__
+    elif isinstance(node, functools.partial):
+        yield from (("function", node.func), ("arguments", node.args), ("options", node.keywords))
+    yield from getattr(node, "__dict__", {}).items()
+    for kind in type(node).__mro__:
         slots = vars(kind).get("__slots__", ())
-        yield from ((name, getattr(thing, name)) for name in slots if hasattr(thing, name))
+        yield from ((name, getattr(node, name)) for name in slots if hasattr(node, name))
 
 
 def _digest(values: Any) -> str:
     return f"{values.dtype} {values.shape} {hashlib.sha256(values.tobytes()).hexdigest()}"
 
 
-def _draw() -> None:
+def _advance_rngs() -> None:
     """Advance every RNG, as dropout would, so that its state differs from the freshly seeded one."""
     import numpy as np
     import torch

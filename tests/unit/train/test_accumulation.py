@@ -40,8 +40,8 @@ def test_fixed_mode_ignores_stages() -> None:
 
 
 def test_custom_stages() -> None:
-    chosen = accumulation(stages=[{"fromStep": 2, "factor": 0.1}, {"fromStep": 4, "factor": 3}])
-    assert [compute_micro_steps(4, chosen, completed) for completed in range(6)] == [4, 4, 1, 1, 12, 12]
+    config = accumulation(stages=[{"fromStep": 2, "factor": 0.1}, {"fromStep": 4, "factor": 3}])
+    assert [compute_micro_steps(4, config, completed) for completed in range(6)] == [4, 4, 1, 1, 12, 12]
 
 
 def test_by_step_defaults_to_eight_micro_steps() -> None:
@@ -65,6 +65,6 @@ def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> 
 def test_plotted_schedule_matches_the_trainer() -> None:
     fields = {"mode": "ByStep", "stages": [{"fromStep": 50, "factor": 4}], "rateScaling": "SquareRoot"}
     training = Training.model_validate({"steps": 100, "gradientAccumulation": 2, "accumulation": fields})
-    found = plan(training, points=100)
+    schedule = plan(training, points=100)
     for step, factor in ((50, 1), (51, 2)):
-        assert found.at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor
+        assert schedule.at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor

@@ -24,7 +24,7 @@ def test_explicit_fields_override_the_preset() -> None:
 
 
 def test_equivalent_model_specs_have_the_same_compatibility_key() -> None:
-    def of(**model: object) -> str:
+    def build_key(**model: object) -> str:
         return build_compatibility_key(Training.model_validate({"steps": 1, "model": model}))
 
-    assert of(preset="Tiny") == of() == of(num_hidden_layers=3) != of(num_hidden_layers=4)
+    assert build_key(preset="Tiny") == build_key() == build_key(num_hidden_layers=3) != build_key(num_hidden_layers=4)

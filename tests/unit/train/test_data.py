@@ -37,7 +37,7 @@ OPTIONS = Options(vocabulary=300, document_lines=8, held_out_every=10, shard_tok
 LINES = [f"{n} and {n + 1} make {2 * n + 1}, which nobody doubts; {n} times {n} is {n * n}.\n" for n in range(2000)]
 
 
-def make(folder: Path, text: str = "".join(LINES)) -> Manifest:
+def make_dataset(folder: Path, text: str = "".join(LINES)) -> Manifest:
     source = folder.with_suffix(".txt")
     source.write_text(text)
     return tokenize([source], folder, OPTIONS)
@@ -45,13 +45,13 @@ def make(folder: Path, text: str = "".join(LINES)) -> Manifest:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    found = tmp_path_factory.mktemp("data") / "tokens"
-    make(found)
-    return found
+    path = tmp_path_factory.mktemp("data") / "tokens"
+    make_dataset(path)
+    return path
 
 
 def test_tokenization_is_deterministic(folder: Path, tmp_path: Path) -> None:
-    make(tmp_path / "again")
+    make_dataset(tmp_path / "again")
     names = sorted(path.name for path in folder.iterdir())
     assert names == sorted(path.name for path in (tmp_path / "again").iterdir()) and len(names) > 4
     for name in names:
@@ -77,17 +77,17 @@ def test_evicted_shard_is_awaited_again(folder: Path, tmp_path: Path, monkeypatc
     """The agent can evict a shard between the existence check and the mapping."""
     for file in folder.iterdir():
         (tmp_path / f"0-{file.name}").symlink_to(file)
-    opened, gone = sources._map_shard, [FileNotFoundError()]
+    map_shard, pending_errors = sources._map_shard, [FileNotFoundError()]
 
     def mapped(path: Path) -> Tokens:
-        if gone:
-            raise gone.pop()
-        return opened(path)
+        if pending_errors:
+            raise pending_errors.pop()
+        return map_shard(path)
 
     monkeypatch.setattr(sources, "_map_shard", mapped)
     files = sources.RemoteFiles("s3://tokens", 0, tmp_path, "0")
     shard = files.manifest.shards[0]
-    assert len(files.tokens(shard)) == shard.tokens and not gone
+    assert len(files.tokens(shard)) == shard.tokens and not pending_errors
 
 
 def test_samples_follow_each_other_within_a_shard(folder: Path) -> None:
@@ -114,8 +114,8 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     samples = TokenSplit([LocalFiles(tmp_path)], Split.TRAIN, 9)
     order, descriptors = build_sample_order(samples.sizes, 1, Mixture()), Path("/proc/self/fd")
     before = len([*descriptors.iterdir()])
-    for place in range(len(samples)):
-        read_batch(samples, order, place, 1)
+    for position in range(len(samples)):
+        read_batch(samples, order, position, 1)
     assert len([*descriptors.iterdir()]) < before + 30
 
 
@@ -130,14 +130,14 @@ def test_the_order_does_not_depend_on_the_world_size(folder: Path, world_size: i
 @pytest.mark.parametrize("sizes", [(100,), (5,) * 20])
 def test_each_epoch_is_a_different_permutation(sizes: tuple[int, ...]) -> None:
     order = build_sample_order([sizes], 1, Mixture())
-    epochs = [[order.sample(place) for place in range(first, first + 100)] for first in (0, 100)]
+    epochs = [[order.sample(position) for position in range(first, first + 100)] for first in (0, 100)]
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(100)) and epochs[0] != epochs[1]
-    assert [order.epoch(place) for place in (0, 99, 100)] == [0, 0, 1]
+    assert [order.epoch(position) for position in (0, 99, 100)] == [0, 0, 1]
 
 
 def test_seed_changes_the_order() -> None:
-    one, other = (build_sample_order([(100,)], seed, Mixture()) for seed in (1, 2))
-    assert [one.sample(n) for n in range(9)] != [other.sample(n) for n in range(9)]
+    first, second = (build_sample_order([(100,)], seed, Mixture()) for seed in (1, 2))
+    assert [first.sample(n) for n in range(9)] != [second.sample(n) for n in range(9)]
 
 
 def test_upcoming_shards_are_bounded_and_announced_early() -> None:
@@ -146,15 +146,15 @@ def test_upcoming_shards_are_bounded_and_announced_early() -> None:
     order = build_sample_order([sizes], 1, Mixture())
     shard_of = [shard for shard, size in enumerate(sizes) for _ in range(size)]
     before: tuple[int, ...] = ()
-    for place in range(2 * sum(sizes)):
-        ahead, shard = order.upcoming_shards(place), shard_of[order.sample(place)]
-        assert shard in ahead[:WINDOW_SHARDS] and len(ahead) <= 2 * WINDOW_SHARDS
+    for position in range(2 * sum(sizes)):
+        upcoming, shard = order.upcoming_shards(position), shard_of[order.sample(position)]
+        assert shard in upcoming[:WINDOW_SHARDS] and len(upcoming) <= 2 * WINDOW_SHARDS
         assert shard in before or not before
-        before = ahead
+        before = upcoming
     assert order.upcoming_shards(0) != order.upcoming_shards(sum(sizes)), "each epoch has its own shard order"
 
 
-class Brought:
+class FakeRemoteFiles:
     """Fakes S3 shards, which are readable only after a prefetch. Each shard is filled with its index."""
 
     name = "s3://data"
@@ -180,12 +180,12 @@ class Brought:
 @pytest.mark.parametrize("prefetch_next_window", [True, False])
 def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
     """This includes batches that span a short window, and the replacement for an excluded sample at the end of an epoch."""
-    files = Brought([3] * 2 * WINDOW_SHARDS + [1])
+    files = FakeRemoteFiles([3] * 2 * WINDOW_SHARDS + [1])
     samples = TokenSplit([files], Split.TRAIN, LENGTH)
     order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=prefetch_next_window)
     order = replace(order, excluded_samples=frozenset({order.sample(len(samples) - 1)}))
-    for place in range(3 * len(samples)):
-        read_batch(samples, order, place, 4)
+    for position in range(3 * len(samples)):
+        read_batch(samples, order, position, 4)
         assert len(files.expected) <= 2 * WINDOW_SHARDS + 4
 
 
@@ -209,13 +209,13 @@ def test_shard_reads_are_reported_as_the_data_phase(folder: Path, tmp_path: Path
 
 
 def test_digest_depends_on_the_text(folder: Path, tmp_path: Path) -> None:
-    assert make(tmp_path / "other", "".join(LINES) + "and more\n").digest() != read_manifest(folder).digest()
+    assert make_dataset(tmp_path / "other", "".join(LINES) + "and more\n").digest() != read_manifest(folder).digest()
 
 
 def test_modified_shards_are_rejected(tmp_path: Path) -> None:
     """A changed byte is detected on first read, and a wrong size at startup."""
     folder = tmp_path / "tokens"
-    first, second, *_ = make(folder).shards
+    first, second, *_ = make_dataset(folder).shards
     path = folder / first.file
     path.write_bytes(b"\x01" + path.read_bytes()[1:])
     files = LocalFiles(folder)

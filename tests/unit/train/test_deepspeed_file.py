@@ -59,6 +59,6 @@ def test_config_map_is_applied_like_inline_configuration(tmp_path: Path) -> None
     ],
 )
 def test_invalid_configuration_is_reported(tmp_path: Path, text: str | None, sentence: str) -> None:
-    with pytest.raises(ConfigurationError) as refused:
+    with pytest.raises(ConfigurationError) as raised:
         read(tmp_path, text)
-    assert sentence in str(refused.value)
+    assert sentence in str(raised.value)

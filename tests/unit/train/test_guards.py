@@ -27,7 +27,7 @@ from ciuic_trainer.train.optim.guards import (
 )
 
 CONFIG = Guards(spike_sigma=6, spike_window_steps=8)
-USUAL = GuardState(losses=(2.0, 2.2) * 4, gradient_norms=(0.5, 2.0) * 4)
+BASELINE = GuardState(losses=(2.0, 2.2) * 4, gradient_norms=(0.5, 2.0) * 4)
 """The loss has mean 2.1 and standard deviation 0.1; the norm's logarithm has 0 and 0.693."""
 FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
 
@@ -35,10 +35,10 @@ FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
 @pytest.mark.parametrize(
     ("state", "loss", "norm", "verdict"),
     [
-        pytest.param(USUAL, 2.69, 63.0, "Good", id="just below six sigma"),
-        pytest.param(USUAL, 2.71, 1.0, "LossSpike", id="just above"),
-        pytest.param(USUAL, 2.0, 65.0, "GradientSpike", id="gradient norm above the threshold"),
-        pytest.param(USUAL, 0.1, 0.1, "Good", id="low values are not spikes"),
+        pytest.param(BASELINE, 2.69, 63.0, "Good", id="just below six sigma"),
+        pytest.param(BASELINE, 2.71, 1.0, "LossSpike", id="just above"),
+        pytest.param(BASELINE, 2.0, 65.0, "GradientSpike", id="gradient norm above the threshold"),
+        pytest.param(BASELINE, 0.1, 0.1, "Good", id="low values are not spikes"),
         pytest.param(FLAT, 2.11, 1.0, "Good", id="constant loss allows six percent"),
         pytest.param(FLAT, 2.13, 1.0, "LossSpike", id="constant loss rejects more than six percent"),
         pytest.param(FLAT, 2.0, 4.4, "Good", id="norm below 4.5 times the baseline"),
@@ -58,7 +58,7 @@ FLAT = GuardState(losses=(2.0,) * 8, gradient_norms=(1.0,) * 8)
         ),
         pytest.param(GuardState(), math.nan, 1.0, "LossNotFinite", id="NaN loss"),
         pytest.param(GuardState(), 2.0, math.inf, "GradientNotFinite", id="infinite norm"),
-        pytest.param(USUAL, math.inf, math.nan, "LossNotFinite", id="non-finite loss takes precedence"),
+        pytest.param(BASELINE, math.inf, math.nan, "LossNotFinite", id="non-finite loss takes precedence"),
     ],
 )
 def test_verdict(state: GuardState, loss: float, norm: float, verdict: str) -> None:
@@ -66,14 +66,14 @@ def test_verdict(state: GuardState, loss: float, norm: float, verdict: str) -> N
 
 
 def test_spikes_can_be_turned_off() -> None:
-    assert classify_step(Guards(spike_sigma=0), USUAL, 100.0, 100.0) is Verdict.GOOD
+    assert classify_step(Guards(spike_sigma=0), BASELINE, 100.0, 100.0) is Verdict.GOOD
 
 
 def test_normal_noise_is_not_a_spike() -> None:
     """A healthy run has a noisy, falling loss and log-normal gradient norms."""
-    chance, config, state, bad = random.Random(1), Guards(), GuardState(), 0
+    rng, config, state, bad = random.Random(1), Guards(), GuardState(), 0
     for step in range(1, 1501):
-        loss, norm = 2 + 8 / (1 + step / 50) + chance.gauss(0, 0.05), chance.lognormvariate(0, 0.5)
+        loss, norm = 2 + 8 / (1 + step / 50) + rng.gauss(0, 0.05), rng.lognormvariate(0, 0.5)
         verdict = classify_step(config, state, loss, norm)
         bad += verdict is not Verdict.GOOD
         state = update_guard_state(config, state, step, 0, verdict, loss, norm, {})
@@ -81,7 +81,7 @@ def test_normal_noise_is_not_a_spike() -> None:
 
 
 def test_baseline_adapts_to_a_lasting_change() -> None:
-    state, verdicts = USUAL, []
+    state, verdicts = BASELINE, []
     for step in range(8):
         verdicts.append(classify_step(CONFIG, state, 4.0, 1.0))
         state = update_guard_state(CONFIG, state, step, 0, verdicts[-1], 4.0, 1.0, {})
@@ -90,26 +90,27 @@ def test_baseline_adapts_to_a_lasting_change() -> None:
 
 def test_fp16_overflow_leaves_the_state_unchanged() -> None:
     """In particular, an overflow must not become the suspect step of a rollback."""
-    assert update_guard_state(CONFIG, USUAL, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == USUAL
+    assert update_guard_state(CONFIG, BASELINE, 9, 64, Verdict.OVERFLOW, 2.0, math.inf, {}) == BASELINE
     assert not Verdict.OVERFLOW.bad and Verdict.LOSS_SPIKE.bad
 
 
 def test_non_finite_values_are_not_added_to_the_baseline() -> None:
     assert (
-        update_guard_state(CONFIG, USUAL, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses == USUAL.losses
+        update_guard_state(CONFIG, BASELINE, 9, 0, Verdict.LOSS_NOT_FINITE, math.nan, math.nan, {}).losses
+        == BASELINE.losses
     )
-    assert update_guard_state(CONFIG, USUAL, 9, 0, Verdict.GOOD, 3.0, 1.5, {}).losses == (*USUAL.losses[1:], 3.0)
+    assert update_guard_state(CONFIG, BASELINE, 9, 0, Verdict.GOOD, 3.0, 1.5, {}).losses == (*BASELINE.losses[1:], 3.0)
 
 
-def factors(bad_steps: set[int], last: int) -> dict[int, float]:
+def collect_lr_factors(bad_steps: set[int], last: int) -> dict[int, float]:
     """Return the learning rate factor at each step where it changed."""
-    state, found = GuardState(), {}
+    state, changes = GuardState(), {}
     for step in range(1, last + 1):
         verdict = Verdict.GRADIENT_NOT_FINITE if step in bad_steps else Verdict.GOOD
         before, state = state, update_guard_state(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
         if state.lr_factor != before.lr_factor:
-            found[step] = state.lr_factor
-    return found
+            changes[step] = state.lr_factor
+    return changes
 
 
 @pytest.mark.parametrize(
@@ -123,7 +124,7 @@ def factors(bad_steps: set[int], last: int) -> dict[int, float]:
     ],
 )
 def test_repeated_bad_steps_lower_the_rate(bad_steps: set[int], changes: dict[int, float]) -> None:
-    assert factors(bad_steps, 500) == changes
+    assert collect_lr_factors(bad_steps, 500) == changes
 
 
 @pytest.mark.parametrize(
@@ -188,13 +189,13 @@ def test_the_state_survives_the_checkpoint() -> None:
 
 def test_excluded_samples_are_never_drawn() -> None:
     plain = build_sample_order([(20, 30)], 1, Mixture())
-    bad = {plain.sample(place) for place in (3, 4, 20)}
+    bad = {plain.sample(cursor) for cursor in (3, 4, 20)}
     order = replace(plain, excluded_samples=frozenset(bad))
     for epoch in range(3):
-        places = range(50 * epoch, 50 * epoch + 50)
-        drawn = [order.sample(place) for place in places]
+        positions = range(50 * epoch, 50 * epoch + 50)
+        drawn = [order.sample(cursor) for cursor in positions]
         assert not bad & {*drawn} and len({*drawn}) == 47
-        assert all(order.sample(n) == plain.sample(n) for n in places if plain.sample(n) not in bad), (
+        assert all(order.sample(n) == plain.sample(n) for n in positions if plain.sample(n) not in bad), (
             "other samples are unchanged"
         )
 
@@ -208,8 +209,8 @@ def test_rollback_targets_the_step_before_the_bad_ones() -> None:
     for step, verdict in enumerate(("Good", "Good", "LossNotFinite", "LossNotFinite", "LossNotFinite"), 1):
         state = update_guard_state(CONFIG, state, step, 16 * (step - 1), Verdict(verdict), math.nan, math.nan, {})
     assert (state.consecutive_bad_steps, state.suspect_step) == (3, StepStart(completed_steps=1, cursor=16))
-    asked = build_rollback(state.suspect_step, 80, "why")
-    assert (asked.to_step, asked.skip) == (1, Skip(first=16, end=80, rate_factor=0.5))
+    rollback = build_rollback(state.suspect_step, 80, "why")
+    assert (rollback.to_step, rollback.skip) == (1, Skip(first=16, end=80, rate_factor=0.5))
     assert build_rollback(state.suspect_step, 80, "why", restored=1).to_step == 0, (
         "a repeated rollback goes further back"
     )
@@ -228,14 +229,14 @@ def test_data_change_restores_the_previous_learning_rate() -> None:
         CONFIG, state, 2.1
     )
     assert not is_normal_loss(CONFIG, state, 2.5)
-    well = reset_spike_baseline(state)
-    assert (well.lr_factor, well.last_bad_step, well.losses, well.consecutive_bad_steps) == (0.5, None, (), 0)
+    reset = reset_spike_baseline(state)
+    assert (reset.lr_factor, reset.last_bad_step, reset.losses, reset.consecutive_bad_steps) == (0.5, None, (), 0)
 
 
 def test_skipped_ranges_are_passed_and_dropped() -> None:
     state = apply_rollbacks(GuardState(lr_factor=0.5), (Skip(first=20, end=40, rate_factor=0.5),), step=9)
     assert (state.lr_factor, state.lr_changed_at_step) == (0.25, 9)
     assert advance_past_skips(state, 0, 16) == (state, 0)
-    later, place = advance_past_skips(state, 16, 16)
-    assert (place, later.skipped_samples) == (40, ()), "an overlapping batch starts after the range"
+    later, cursor = advance_past_skips(state, 16, 16)
+    assert (cursor, later.skipped_samples) == (40, ()), "an overlapping batch starts after the range"
     assert apply_rollbacks(state, (), step=12) == state

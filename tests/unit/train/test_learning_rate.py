@@ -61,16 +61,16 @@ def test_a_warmup_longer_than_the_training() -> None:
 
 def test_layers_warm_up_one_after_the_other() -> None:
     """w_i = i * total / layers, and the schedule of each begins at its own w_i."""
-    chosen = config(warmup="LayerWise", warmupSteps=40)
-    assert group_layers(chosen, 4) == (LayerGroup(1, 1), LayerGroup(2, 2), LayerGroup(3, 3), LayerGroup(4, 4))
-    warmups = [compute_warmup_steps(chosen, band, 4) for band in group_layers(chosen, 4)]
+    layer_wise = config(warmup="LayerWise", warmupSteps=40)
+    assert group_layers(layer_wise, 4) == (LayerGroup(1, 1), LayerGroup(2, 2), LayerGroup(3, 3), LayerGroup(4, 4))
+    warmups = [compute_warmup_steps(layer_wise, group, 4) for group in group_layers(layer_wise, 4)]
     assert warmups == [10, 20, 30, 40]
-    assert [compute_learning_rate(chosen, 10, STEPS, warmup) for warmup in warmups] == pytest.approx(
+    assert [compute_learning_rate(layer_wise, 10, STEPS, warmup) for warmup in warmups] == pytest.approx(
         [1, 1 / 2, 1 / 3, 1 / 4]
     )
-    later = [compute_learning_rate(chosen, 60, STEPS, warmup) for warmup in warmups]
+    later = [compute_learning_rate(layer_wise, 60, STEPS, warmup) for warmup in warmups]
     assert later[0] == pytest.approx(0.5) and later == sorted(later) and len({*later}) == 4
-    assert {compute_learning_rate(chosen, STEPS, STEPS, warmup) for warmup in warmups} == {0.1}
+    assert {compute_learning_rate(layer_wise, STEPS, STEPS, warmup) for warmup in warmups} == {0.1}
 
 
 def test_uniform_warmup_has_one_layer_group() -> None:
@@ -80,15 +80,15 @@ def test_uniform_warmup_has_one_layer_group() -> None:
 
 @pytest.mark.parametrize("layers", [1, 3, 16, 17, 61, 512])
 def test_layer_groups_cover_all_layers_with_at_most_32_parameter_groups(layers: int) -> None:
-    found = group_layers(config(warmup="LayerWise"), layers)
-    assert [layer for band in found for layer in range(band.first, band.last + 1)] == list(range(1, layers + 1))
-    assert 2 * len(found) <= 32
-    sizes = {band.last - band.first + 1 for band in found}
+    groups = group_layers(config(warmup="LayerWise"), layers)
+    assert [layer for group in groups for layer in range(group.first, group.last + 1)] == list(range(1, layers + 1))
+    assert 2 * len(groups) <= 32
+    sizes = {group.last - group.first + 1 for group in groups}
     assert max(sizes) - min(sizes) <= 1
-    assert compute_warmup_steps(config(warmup="LayerWise"), found[-1], layers) == 10
+    assert compute_warmup_steps(config(warmup="LayerWise"), groups[-1], layers) == 10
 
 
-ADAPTIVE = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floor=0.2)
+PLATEAU = ReduceOnPlateau(window_steps=2, min_improvement=0.1, factor=0.5, floor=0.2)
 
 
 @pytest.mark.parametrize(
@@ -109,28 +109,28 @@ def test_reduce_on_plateau(windows: list[float], factor: float) -> None:
     state = PlateauState()
     for mean in windows:
         for loss in (mean - 0.01, mean + 0.01):
-            state = observe_loss(ADAPTIVE, state, loss)
+            state = observe_loss(PLATEAU, state, loss)
     assert state.factor == pytest.approx(factor)
 
 
 def test_rate_changes_only_at_the_end_of_a_window() -> None:
     state = PlateauState()
     for _ in range(5):
-        state = observe_loss(ADAPTIVE, state, 4.0)
+        state = observe_loss(PLATEAU, state, 4.0)
     assert state.factor == 1.0
-    assert observe_loss(ADAPTIVE, state, 4.0).factor == 0.5
+    assert observe_loss(PLATEAU, state, 4.0).factor == 0.5
 
 
 def test_loss_history_is_reset_after_a_data_change() -> None:
     """New data may have a higher loss, which must not lower the learning rate permanently."""
-    window = [3.0] * ADAPTIVE.window_steps
+    window = [3.0] * PLATEAU.window_steps
     state = PlateauState()
     for loss in window:
-        state = observe_loss(ADAPTIVE, state, loss)
+        state = observe_loss(PLATEAU, state, loss)
     state = reset_loss_history(state)
     for level in (4.0, 3.6, 3.2):
         for _ in window:
-            state = observe_loss(ADAPTIVE, state, level)
+            state = observe_loss(PLATEAU, state, level)
     assert state.factor == 1.0
 
 

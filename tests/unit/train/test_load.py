@@ -13,7 +13,7 @@ from ciuic_trainer.train.optim.dynamic_accumulation import (
 )
 
 IDLE, BUSY = GpuLoad(40, 50), GpuLoad(60, 50)
-FULL, SHORT = GpuLoad(40, 19), GpuLoad(90, 4)
+FULL, LOW_MEMORY = GpuLoad(40, 19), GpuLoad(90, 4)
 DYNAMIC = Accumulation.model_validate(
     {"mode": "Dynamic", "prometheus": {"url": "http://prometheus:9090", "utilization": "x", "freeMemory": "y"}}
 )
@@ -26,17 +26,19 @@ DYNAMIC = Accumulation.model_validate(
         pytest.param([IDLE, IDLE, BUSY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="a busy reading resets the idle count"),
         pytest.param([FULL] * 6, [4] * 6, id="no increase without free memory"),
         pytest.param([IDLE] * 12, [4] * 2 + [8] * 3 + [16] * 7, id="up to fourfold"),
-        pytest.param([SHORT, BUSY, SHORT, SHORT, SHORT], [4] * 5, id="never below gradientAccumulation"),
-        pytest.param([IDLE] * 6 + [SHORT] * 3, [4, 4, 8, 8, 8, 16, 8, 4, 4], id="low memory undoes increases"),
-        pytest.param([IDLE, IDLE, SHORT, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
+        pytest.param(
+            [LOW_MEMORY, BUSY, LOW_MEMORY, LOW_MEMORY, LOW_MEMORY], [4] * 5, id="never below gradientAccumulation"
+        ),
+        pytest.param([IDLE] * 6 + [LOW_MEMORY] * 3, [4, 4, 8, 8, 8, 16, 8, 4, 4], id="low memory undoes increases"),
+        pytest.param([IDLE, IDLE, LOW_MEMORY, IDLE, IDLE, IDLE], [4] * 5 + [8], id="low memory resets the idle count"),
     ],
 )
 def test_accumulation_follows_the_load(loads: list[GpuLoad], counts: list[int]) -> None:
-    state, found = AccumulationState(), []
+    state, actual = AccumulationState(), []
     for load in loads:
         state = update_accumulation(state, load)
-        found.append(compute_micro_steps(4, DYNAMIC, 0, state.factor))
-    assert found == counts
+        actual.append(compute_micro_steps(4, DYNAMIC, 0, state.factor))
+    assert actual == counts
 
 
 def test_spec_changes_apply_after_resume() -> None:

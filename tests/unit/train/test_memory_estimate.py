@@ -21,7 +21,7 @@ def training(**fields: Any) -> Training:
     return Training.model_validate(lite | fields).with_deepspeed_overrides()
 
 
-def room(device: int, host: int = 1000) -> MemoryBudget:
+def make_budget(device: int, host: int = 1000) -> MemoryBudget:
     """Build a memory budget from sizes in GiB."""
     return MemoryBudget(host=host * GIB, device=device * GIB)
 
@@ -50,15 +50,15 @@ def test_estimate_uses_the_largest_rank_batch() -> None:
 
 
 def test_offload_moves_optimizer_state_to_the_host() -> None:
-    here, host, disk = (
+    on_device, host, disk = (
         estimate_memory(
             training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": device}}}), 8, cpu=False
         )
         for device in ("none", "cpu", "nvme")
     )
-    assert host.optimizer == host.gradients == here.on_host == here.on_disk == host.on_disk == 0
-    assert here.device - host.device == here.optimizer + here.gradients == disk.on_disk
-    assert (host.on_host, disk.on_host) == (disk.on_disk + here.gradients, here.gradients)
+    assert host.optimizer == host.gradients == on_device.on_host == on_device.on_disk == host.on_disk == 0
+    assert on_device.device - host.device == on_device.optimizer + on_device.gradients == disk.on_disk
+    assert (host.on_host, disk.on_host) == (disk.on_disk + on_device.gradients, on_device.gradients)
 
 
 def test_below_stage_3_each_rank_has_all_weights() -> None:
@@ -66,9 +66,11 @@ def test_below_stage_3_each_rank_has_all_weights() -> None:
     gathered, whole = (estimate_memory(fields, 8, cpu=False) for fields in (training(), two))
     assert whole.weights - gathered.weights == pytest.approx(2 * 15.7e9, rel=0.01)
     assert (whole.optimizer, whole.gradients) == (gathered.optimizer, gathered.gradients)
-    assert " or stage: 3 in training.deepspeed.zero_optimization or " in (find_memory_error(two, 8, room(80)) or "")
+    assert " or stage: 3 in training.deepspeed.zero_optimization or " in (
+        find_memory_error(two, 8, make_budget(80)) or ""
+    )
     both = "with stage: 3, offload_optimizer: {device: cpu} in training.deepspeed.zero_optimization"
-    assert both in (find_memory_error(two, 8, room(40)) or "")
+    assert both in (find_memory_error(two, 8, make_budget(40)) or "")
 
 
 def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> None:
@@ -80,30 +82,30 @@ def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> No
 
 
 def test_error_suggests_settings_that_fit() -> None:
-    assert find_memory_error(training(), 64, room(80)) is None
-    sentence = find_memory_error(training(), 8, room(40)) or ""
+    assert find_memory_error(training(), 64, make_budget(80)) is None
+    sentence = find_memory_error(training(), 8, make_budget(40)) or ""
     assert "but each rank has only 40.00 GiB of device memory; it would fit with " in sentence
     assert "offload_optimizer: {device: cpu}" in sentence and " or 32 ranks instead of 8" in sentence
-    assert "more ranks with more memory" in (find_memory_error(training(), 2, room(1)) or "")
+    assert "more ranks with more memory" in (find_memory_error(training(), 2, make_budget(1)) or "")
 
 
 def test_offloaded_state_must_fit_in_host_memory() -> None:
     """15.7 billion parameters on 8 ranks: 36.6 GiB of each rank are offloaded."""
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
-    assert find_memory_error(offloads, 8, room(40, host=37)) is None
-    sentence = find_memory_error(offloads, 8, room(40, host=36)) or ""
+    assert find_memory_error(offloads, 8, make_budget(40, host=37)) is None
+    sentence = find_memory_error(offloads, 8, make_budget(40, host=36)) or ""
     assert "; on the host 36.57 GiB, but each rank has only 36.00 GiB of host memory; it would fit with " in sentence
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in sentence and " or 16 ranks instead of 8" in sentence
     )
-    assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, room(80, host=36)) or "")
-    both = find_memory_error(offloads, 8, room(20, host=36)) or ""
+    assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, make_budget(80, host=36)) or "")
+    both = find_memory_error(offloads, 8, make_budget(20, host=36)) or ""
     assert ", but each rank has only 20.00 GiB of device memory and 36.00 GiB of host memory; " in both
 
 
 def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
-    assert "{device: cpu}" in (find_memory_error(training(), 8, room(40, host=37)) or "")
-    assert "{device: cpu}" not in (find_memory_error(training(), 8, room(40, host=36)) or "")
+    assert "{device: cpu}" in (find_memory_error(training(), 8, make_budget(40, host=37)) or "")
+    assert "{device: cpu}" not in (find_memory_error(training(), 8, make_budget(40, host=36)) or "")
 
 
 def test_cpu_training_uses_only_host_memory() -> None:
@@ -121,17 +123,17 @@ def test_cpu_training_uses_only_host_memory() -> None:
 
 
 def test_error_suggests_a_shorter_sequence_length() -> None:
-    sentence = find_memory_error(training(sequenceLength=131072), 64, room(40)) or ""
+    sentence = find_memory_error(training(sequenceLength=131072), 64, make_budget(40)) or ""
     assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in sentence
 
 
 @pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
 def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
-    asked = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
-    found = resolve_auto_sizes(asked, 16, room(gibibytes), longest=10**6)
-    assert found.micro_batch_size == batch_size
-    assert (found.gradient_accumulation, found.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
-    assert resolve_auto_sizes(found, 16, room(1), longest=10**6) is found, "explicit sizes are unchanged"
+    requested = training(microBatchSize="auto", gradientAccumulation=24, eval={"batches": 3})
+    resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest=10**6)
+    assert resolved.micro_batch_size == batch_size
+    assert (resolved.gradient_accumulation, resolved.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
+    assert resolve_auto_sizes(resolved, 16, make_budget(1), longest=10**6) is resolved, "explicit sizes are unchanged"
 
 
 LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_hidden_layers": 32}
@@ -153,9 +155,9 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
 def test_auto_sequence_length_is_the_longest_that_fits(
     model: dict[str, Any], longest: int, gibibytes: int, length: int
 ) -> None:
-    asked = training(model=model, sequenceLength="auto", microBatchSize="auto", gradientAccumulation=8)
-    found = resolve_auto_sizes(asked, 16, room(gibibytes), longest)
-    assert found.sequence_length == length
+    requested = training(model=model, sequenceLength="auto", microBatchSize="auto", gradientAccumulation=8)
+    resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest)
+    assert resolved.sequence_length == length
 
 
 def test_large_moe_models_need_expert_parallelism() -> None:

@@ -12,13 +12,13 @@ START = Mixture(weights=WEIGHTS, consumed_per_source=(0,) * 4)
 
 
 def test_sources_are_read_in_proportion_and_without_gaps() -> None:
-    found = [START.locate(position) for position in range(1000)]
-    assert Counter(source for source, _ in found) == {0: 700, 1: 200, 3: 100}
+    located = [START.locate(position) for position in range(1000)]
+    assert Counter(source for source, _ in located) == {0: 700, 1: 200, 3: 100}
     for source in (0, 1, 3):
-        places = [position for one, position in found if one == source]
-        assert places == list(range(len(places)))
+        positions = [position for owner, position in located if owner == source]
+        assert positions == list(range(len(positions)))
     for first in range(0, 1000, 10):
-        assert Counter(source for source, _ in found[first : first + 10]) == {0: 7, 1: 2, 3: 1}, "evenly spread"
+        assert Counter(source for source, _ in located[first : first + 10]) == {0: 7, 1: 2, 3: 1}, "evenly spread"
 
 
 @pytest.mark.parametrize("position", [0, 3, 10, 12345])
@@ -26,11 +26,11 @@ def test_weight_change_preserves_source_positions(position: int) -> None:
     changed = START.with_weights((1, 1, 3, 0), position)
     assert changed.consumed_before(position) == START.consumed_before(position)
     assert sum(changed.consumed_before(position + 77)) == position + 77
-    next_places = dict(enumerate(START.consumed_before(position)))
+    next_positions = dict(enumerate(START.consumed_before(position)))
     for later in range(position, position + 50):
-        source, found = changed.locate(later)
-        assert found == next_places[source]
-        next_places[source] += 1
+        source, located = changed.locate(later)
+        assert located == next_positions[source]
+        next_positions[source] += 1
     assert changed.with_weights((1, 1, 3, 0), position + 9) == changed, "equal weights keep the mixture"
 
 

@@ -23,7 +23,7 @@ def test_permutation_is_well_mixed() -> None:
     order = list(map(Permutation(size, key=42), range(size)))
     distance = sum(abs(a - b) for a, b in itertools.pairwise(order)) / (size - 1)
     assert distance == pytest.approx(size / 3, rel=0.05)
-    assert sum(place == sample for place, sample in enumerate(order)) < 10
+    assert sum(position == sample for position, sample in enumerate(order)) < 10
 
 
 def test_the_order_never_changes() -> None:

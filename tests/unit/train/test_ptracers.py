@@ -11,11 +11,11 @@ from ciuic_trainer.system import ptrace
 
 def test_rank_and_forked_workers_allow_tracing(monkeypatch: pytest.MonkeyPatch) -> None:
     """The constants come from linux/prctl.h. Kernels without Yama reject the call."""
-    asked: list[tuple[int, int]] = []
+    calls: list[tuple[int, int]] = []
 
     class Library:
         def prctl(self, option: int, tracer: Any, *_: int) -> int:
-            asked.append((option, tracer.value))
+            calls.append((option, tracer.value))
             return -1
 
     in_children: list[Any] = []
@@ -23,4 +23,4 @@ def test_rank_and_forked_workers_allow_tracing(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(os, "register_at_fork", lambda *, after_in_child: in_children.append(after_in_child))
     ptrace.allow_tracing()
     in_children[0]()
-    assert asked == [(0x59616D61, 2**64 - 1)] * 2
+    assert calls == [(0x59616D61, 2**64 - 1)] * 2

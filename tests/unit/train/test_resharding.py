@@ -15,11 +15,11 @@ SIZES = (1, 2, 3, 4, 7)
 
 
 def resharded(saved: list[bytes], rank: int, world_size: int) -> Shard:
-    heads: list[ShardHeader] = [found for data in saved if (found := parse_header(memoryview(data))) is not None]
-    made = plan_reshard(heads[-1], rank, world_size)
-    parts = [build_header(made, rank, world_size, {source: heads[source] for source in made.sources}).header]
-    for source, start, size_bytes in made.pieces:
-        begin = heads[source].size_bytes + start if source is not None else 0
+    headers: list[ShardHeader] = [header for data in saved if (header := parse_header(memoryview(data))) is not None]
+    plan = plan_reshard(headers[-1], rank, world_size)
+    parts = [build_header(plan, rank, world_size, {source: headers[source] for source in plan.sources}).header]
+    for source, start, size_bytes in plan.pieces:
+        begin = headers[source].size_bytes + start if source is not None else 0
         parts.append(saved[source][begin : begin + size_bytes] if source is not None else bytes(size_bytes))
     return parse_shard(memoryview(b"".join(parts)))
 
@@ -29,25 +29,25 @@ def test_resharded_shard_equals_a_natively_written_one(before: int, after: int) 
     saved = [shard(CHECKPOINT, rank, before) for rank in range(before)]
     totals = dict.fromkeys(PARTITIONED, 0)
     for rank in range(after):
-        ours = resharded(saved, rank, after)
-        wanted = parse_shard(memoryview(shard(CHECKPOINT, rank, after)))
-        assert ours.identity == ShardIdentity(checkpoint=CHECKPOINT, rank=rank, world_size=after)
-        assert ours.state["train"] == wanted.state["train"] and ours.state["layout"] == wanted.state["layout"]
-        assert ours.specs.keys() == wanted.specs.keys() - {"rng.python"} and ours.state["rng"] is None
-        assert ours.data(f"buffer.{BIAS}") == wanted.data(f"buffer.{BIAS}")
-        for name in ours.specs:
-            values = np.frombuffer(wanted.data(name), np.float32)
-            assert np.array_equal(np.frombuffer(ours.data(name), np.float32), np.where(values == PADDING, 0, values))
+        actual = resharded(saved, rank, after)
+        expected = parse_shard(memoryview(shard(CHECKPOINT, rank, after)))
+        assert actual.identity == ShardIdentity(checkpoint=CHECKPOINT, rank=rank, world_size=after)
+        assert actual.state["train"] == expected.state["train"] and actual.state["layout"] == expected.state["layout"]
+        assert actual.specs.keys() == expected.specs.keys() - {"rng.python"} and actual.state["rng"] is None
+        assert actual.data(f"buffer.{BIAS}") == expected.data(f"buffer.{BIAS}")
+        for name in actual.specs:
+            values = np.frombuffer(expected.data(name), np.float32)
+            assert np.array_equal(np.frombuffer(actual.data(name), np.float32), np.where(values == PADDING, 0, values))
         for kind in PARTITIONED:
-            totals[kind] += ours.state["digests"][kind]
+            totals[kind] += actual.state["digests"][kind]
     assert totals == {kind: sum(10 ** (r + 3) + n for r in range(before)) for n, kind in enumerate(PARTITIONED)}
 
 
 def test_only_required_ranges_are_read() -> None:
     saved = [shard(CHECKPOINT, rank, 4) for rank in range(4)]
-    found = parse_header(memoryview(saved[0]))
-    assert found is not None
-    assert plan_reshard(found, 1, 2).sources == [1, 2, 3]
-    assert plan_reshard(found, 1, 4).sources == [1]
-    wanted = plan_reshard(found, 0, 1, ["parameters"]).pieces
-    assert sum(piece.size_bytes for piece in wanted) == 4 * (3 + 30 + 60 + 2)
+    header = parse_header(memoryview(saved[0]))
+    assert header is not None
+    assert plan_reshard(header, 1, 2).sources == [1, 2, 3]
+    assert plan_reshard(header, 1, 4).sources == [1]
+    ranges = plan_reshard(header, 0, 1, ["parameters"]).pieces
+    assert sum(piece.size_bytes for piece in ranges) == 4 * (3 + 30 + 60 + 2)

@@ -26,5 +26,5 @@ def test_split_is_proportional(total: int, weights: tuple[int, ...], expected: t
 def test_split_keeps_the_total_and_gives_every_rank_a_sample() -> None:
     for total in range(5, 60):
         for weights in ((1, 2, 3, 4, 5), (7, 7, 7, 1, 1), (1, 1, 1, 1, 1)):
-            found = split_samples(total, weights)
-            assert sum(found) == total and min(found) >= 1
+            sizes = split_samples(total, weights)
+            assert sum(sizes) == total and min(sizes) >= 1

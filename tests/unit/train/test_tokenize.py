@@ -85,10 +85,10 @@ def test_truncation_and_padding_are_disabled(tmp_path: Path) -> None:
     """Many published tokenizers enable them."""
     text = lines_file(tmp_path / "a.jsonl")
     whole = tokenize([text], tmp_path / "whole", OPTIONS)
-    cutting = Tokenizer.from_file(str(tmp_path / "whole" / TOKENIZER))
-    cutting.enable_truncation(4)
-    cutting.enable_padding(length=30)
-    cutting.save(str(tmp_path / "cutting.json"))
+    truncating = Tokenizer.from_file(str(tmp_path / "whole" / TOKENIZER))
+    truncating.enable_truncation(4)
+    truncating.enable_padding(length=30)
+    truncating.save(str(tmp_path / "cutting.json"))
     given = tokenize([text], tmp_path / "given", replace(OPTIONS, tokenizer=tmp_path / "cutting.json"))
     assert [shard.crc32 for shard in given.shards] == [shard.crc32 for shard in whole.shards]
 
@@ -124,9 +124,9 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
 def test_invalid_input_is_reported(tmp_path: Path, name: str, content: str | bytes | None, sentence: str) -> None:
     if content is not None:
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-    with pytest.raises(ConfigurationError) as refusal:
+    with pytest.raises(ConfigurationError) as raised:
         tokenize([tmp_path / name], tmp_path / "out", OPTIONS)
-    assert sentence in str(refusal.value)
+    assert sentence in str(raised.value)
     assert not (tmp_path / "out" / MANIFEST).exists()
 
 
@@ -141,8 +141,8 @@ def test_tokenizer_without_the_end_token_is_rejected(tmp_path: Path) -> None:
 def test_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     main([str(text), str(tmp_path / "out"), "--vocabulary", "300", "--held-out-every", "4"])
-    said = capsys.readouterr().out
-    assert f"training.data.path: {tmp_path / 'out'}, training.model.vocabSize: at least 2" in said
+    output = capsys.readouterr().out
+    assert f"training.data.path: {tmp_path / 'out'}, training.model.vocabSize: at least 2" in output
     assert END_TOKEN in (tmp_path / "out" / TOKENIZER).read_text()
     with pytest.raises(SystemExit, match=r"error: .*nowhere cannot be read"):
         main([str(tmp_path / "nowhere"), str(tmp_path / "out")])

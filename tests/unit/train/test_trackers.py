@@ -77,40 +77,40 @@ def test_writes_resume_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.Mon
     assert [(tmp_path / name).read_bytes() for name in "01"] == [b"<one\nthree\n", b"<four\n"]
 
 
-def records(data: bytes) -> list[bytes]:
+def parse_records(data: bytes) -> list[bytes]:
     """Split a TensorBoard file into records and verify their checksums."""
-    found = []
+    parsed = []
     while data:
         (length,) = struct.unpack_from("<Q", data)
         for start, end in ((0, 8), (12, 12 + length)):
             (masked,) = struct.unpack_from("<I", data, end)
-            turned = (masked - 0xA282EAD8) % 2**32
-            assert crc32c(data[start:end]) == (turned << 15 | turned >> 17) % 2**32
-        found.append(data[12 : 12 + length])
+            rotated = (masked - 0xA282EAD8) % 2**32
+            assert crc32c(data[start:end]) == (rotated << 15 | rotated >> 17) % 2**32
+        parsed.append(data[12 : 12 + length])
         data = data[16 + length :]
-    return found
+    return parsed
 
 
-def message(data: bytes) -> list[tuple[int, bytes | int]]:
+def parse_message(data: bytes) -> list[tuple[int, bytes | int]]:
     """Return the field numbers and values of a protobuf message."""
 
     def varint() -> int:
         nonlocal data
-        last = next(place for place, byte in enumerate(data) if byte < 128)
-        number = sum((byte & 127) << 7 * place for place, byte in enumerate(data[: last + 1]))
+        last = next(index for index, byte in enumerate(data) if byte < 128)
+        number = sum((byte & 127) << 7 * index for index, byte in enumerate(data[: last + 1]))
         data = data[last + 1 :]
         return number
 
-    found: list[tuple[int, bytes | int]] = []
+    parsed: list[tuple[int, bytes | int]] = []
     while data:
         field, kind = divmod(varint(), 8)
         if kind == 0:
-            found.append((field, varint()))
+            parsed.append((field, varint()))
             continue
         length = {1: 8, 5: 4}.get(kind) or varint()
-        found.append((field, data[:length]))
+        parsed.append((field, data[:length]))
         data = data[length:]
-    return found
+    return parsed
 
 
 def test_crc32c_matches_the_reference_value() -> None:
@@ -123,16 +123,16 @@ def test_tensorboard_metrics_round_trip(tmp_path: Path) -> None:
     tracker.add(300, {"eval/loss": -0.125})
     (file,) = (tmp_path / "tensorboard").iterdir()
     assert "tfevents" in file.name, "TensorBoard finds event files by this name"
-    version, *events = (dict(message(record)) for record in records(file.read_bytes()))
+    version, *events = (dict(parse_message(record)) for record in parse_records(file.read_bytes()))
     assert version[3] == b"brain.Event:2"
     read = {}
     for event in events:
-        at, step, summary = event[1], event[2], event[5]
-        assert isinstance(at, bytes) and isinstance(summary, bytes)
-        assert struct.unpack("<d", at)[0] == pytest.approx(time.time(), abs=60)
-        for _, value in message(summary):
+        timestamp, step, summary = event[1], event[2], event[5]
+        assert isinstance(timestamp, bytes) and isinstance(summary, bytes)
+        assert struct.unpack("<d", timestamp)[0] == pytest.approx(time.time(), abs=60)
+        for _, value in parse_message(summary):
             assert isinstance(value, bytes)
-            (_, tag), (_, number) = message(value)
+            (_, tag), (_, number) = parse_message(value)
             assert isinstance(tag, bytes) and isinstance(number, bytes)
             read[step, tag.decode()] = struct.unpack("<f", number)[0]
     assert read == {(7, "train/loss"): 2.5, (7, "train/applied"): 1.0, (300, "eval/loss"): -0.125}
