@@ -10,8 +10,8 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.patches import with_fp16
+from tests.component.train.state_dump import write_state
 from tests.component.train.test_training import training
-from tests.component.train.walking import write_state
 from tests.support.processes.ranks import job
 
 pytestmark = pytest.mark.component
