@@ -26,7 +26,7 @@ from ciuic_api.codegen.crd import custom_resource_definition
 from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_image import svg
+from ciuic_cli.views.lr_plot import render_image
 from ciuic_cli.views.lr_series import Plan, plan
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_folder
@@ -65,8 +65,8 @@ def learning_rate_svg() -> str:
     curves = {schedule.value: drawn(schedule=schedule.value).series[0] for schedule in Schedule}
     curves["Cosine, layer 1 of 8 under warmup: LayerWise"] = drawn(warmup="LayerWise").series[0]
     series = tuple(replace(found, label=label) for label, found in curves.items())
-    title = "Parts of the peak over 1000 steps: warmupSteps 200, minRatio 0.1"
-    return svg(replace(drawn(), title=title, series=series))
+    title = "Schedules with peak 1.0, warmupSteps 200, minRatio 0.1"
+    return render_image(replace(drawn(), title=title, series=series), "svg").decode()
 
 
 def to_yaml(document: Any) -> str:

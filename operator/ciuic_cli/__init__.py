@@ -1,1 +1,1 @@
-"""`kubectl deepseek`: what a researcher types to submit a job, watch it and read its logs."""
+"""The `kubectl deepseek` plugin, which submits, monitors and manages DeepSeekJobs."""

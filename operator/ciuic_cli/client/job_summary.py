@@ -1,6 +1,6 @@
-"""A job and its pods as the API server has them, turned into what the views need. Pure.
+"""Summarizes a job and its pods for display.
 
-Tolerant on purpose: the tool may be older or newer than the operator, so nothing unknown is refused here.
+Unknown fields and values are tolerated, because the CLI may be older or newer than the operator.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -44,7 +44,7 @@ class Failure:
 
 @dataclass(frozen=True, kw_only=True)
 class Warned:
-    """A condition that says what is wrong beside the job's state."""
+    """A status condition that reports a problem in addition to the job's state."""
 
     kind: str
     message: str
@@ -61,11 +61,11 @@ class Pod:
     incarnation: int
     node: str
     phase: str
-    """As people want it: Terminating, ImagePullBackOff or Completed rather than Pending or Running."""
+    """The most specific pod status available, such as Terminating, ImagePullBackOff or Completed."""
     ready_to_log: bool
-    """Its container has started at least once."""
+    """True if the trainer container has started at least once, so that it has a log."""
     runs: bool
-    """Its container does."""
+    """True if the trainer container is currently running."""
     restarts: int
     created: datetime | None
 
@@ -81,12 +81,12 @@ class Snapshot:
     message: str
     attempt: int
     released: bool
-    """Its ranks were told to run, from what `restored` says."""
+    """True if the operator has instructed the ranks of the current attempt to start."""
     restored: str
-    """`20.a1`, or empty when the attempt started at step 0."""
+    """The ID of the restored checkpoint, such as `20.a1`, or empty if the attempt started at step 0."""
     watchdog: bool
     scripted: bool
-    """A command, whose steps are not known."""
+    """True if the job runs a custom script, which may not report its steps."""
     step: int
     total_steps: int | None
     loss: str | None
@@ -104,10 +104,10 @@ class Snapshot:
     last_committed: Checkpoint | None
     last_failure: Failure | None
     keeps_off: tuple[str, ...]
-    """A sentence for each node that new pods do without, or use last."""
+    """Describes each node that the job's new pods avoid or use only as a last resort."""
     warnings: tuple[Warned, ...]
     since: datetime | None
-    """When `state` last changed."""
+    """The time at which the job entered its current state."""
     started: datetime | None
     finished: datetime | None
     pods: tuple[Pod, ...]
@@ -119,7 +119,10 @@ class Snapshot:
 
 def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
     spec, status, metadata = job.get("spec", {}), job.get("status") or {}, job["metadata"]
-    counts, restored = status.get("restarts") or {}, status.get("checkpoints", {}).get("restored")
+    progress, checkpoints, internal = (status.get(key, {}) for key in ("progress", "checkpoints", "internal"))
+    counts, restored = status.get("restarts") or {}, checkpoints.get("restored")
+    planned_steps = (spec.get("training") or {}).get("steps") if status else None
+    start_times = [_time(status.get("startTime")), _time((internal.get("goodput") or {}).get("since"))]
     return Snapshot(
         namespace=metadata["namespace"],
         name=metadata["name"],
@@ -127,39 +130,32 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
         ranks_per_node=spec.get("ranksPerNode", 1),
         state=status.get("state", "Pending"),
         reason=status.get("reason", ""),
-        message=status.get("message") or "the operator has not seen this job yet",
+        message=status.get("message") or "The operator has not processed this job yet.",
         attempt=status.get("attempt", 0),
-        released=status.get("internal", {}).get("ranksStarted", False),
+        released=internal.get("ranksStarted", False),
         restored=f"{restored['step']}.a{restored['attempt']}" if restored else "",
         watchdog=watched(job),
         scripted="command" in spec,
-        step=status.get("progress", {}).get("step", 0),
-        total_steps=status.get("progress", {}).get("totalSteps")
-        or ((spec.get("training") or {}).get("steps") if status else None),
-        loss=status.get("progress", {}).get("loss"),
-        eval_loss=status.get("progress", {}).get("evalLoss"),
-        tokens_per_second=status.get("progress", {}).get("tokensPerSecond"),
-        eta_seconds=status.get("progress", {}).get("etaSeconds"),
+        step=progress.get("step", 0),
+        total_steps=progress.get("totalSteps") or planned_steps,
+        loss=progress.get("loss"),
+        eval_loss=progress.get("evalLoss"),
+        tokens_per_second=progress.get("tokensPerSecond"),
+        eta_seconds=progress.get("etaSeconds"),
         ready=status.get("ready", ""),
         restarts=counts.get("total", 0),
         restarts_after_failures=counts.get("software", 0) + counts.get("hardware", 0),
         disruptions=counts.get("disruption", 0),
-        ettr=status.get("progress", {}).get("ettr"),
-        ettr_last_hour=status.get("progress", {}).get("ettrLastHour"),
-        lost_steps=status.get("progress", {}).get("lostSteps", 0),
-        last_checkpoint=_checkpoint(status.get("checkpoints", {}).get("lastCheckpoint")),
-        last_committed=_checkpoint(status.get("checkpoints", {}).get("lastCommitted")),
+        ettr=progress.get("ettr"),
+        ettr_last_hour=progress.get("ettrLastHour"),
+        lost_steps=progress.get("lostSteps", 0),
+        last_checkpoint=_checkpoint(checkpoints.get("lastCheckpoint")),
+        last_committed=_checkpoint(checkpoints.get("lastCommitted")),
         last_failure=_failure(status.get("lastFailure")),
         keeps_off=tuple(_keeps_off(job, status)),
         warnings=tuple(_warnings(status)),
         since=_time(status.get("stateSince")),
-        started=min(
-            filter(
-                None,
-                map(_time, (status.get("startTime"), (status.get("internal", {}).get("goodput") or {}).get("since"))),
-            ),
-            default=None,
-        ),
+        started=min(filter(None, start_times), default=None),
         finished=_time(status.get("completionTime")),
         pods=tuple(sorted((_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
     )
@@ -167,7 +163,7 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
 
 def _keeps_off(job: Json, status: Json) -> Iterator[str]:
     for node in avoided(job):
-        yield f"{node}, as asked"
+        yield f"{node}, on request"
     yield from describe_excluded_nodes(status).values()
 
 
@@ -176,18 +172,28 @@ def describe_excluded_nodes(status: Json) -> dict[str, str]:
     descriptions = {}
     for one in status.get("excludedNodes") or ():
         until = one["until"].replace("T", " ").removesuffix("Z")
-        last = "" if one.get("required", True) else "; no other node took the pod, so it is the last choice"
+        last = (
+            ""
+            if one.get("required", True)
+            else "; no other node could run the pod, so this node is allowed as a last resort"
+        )
         descriptions[one["node"]] = f"{one['node']} until {until} UTC: {one['message']}{last}"
     return descriptions
 
 
+def get_terminal_state(job: Json) -> str:
+    """Return the state of a finished job, or an empty string if the job has not finished."""
+    state = str((job.get("status") or {}).get("state", ""))
+    return state if state in TERMINAL else ""
+
+
 def avoided(job: Json) -> list[str]:
-    """Nodes that the job's new pods keep off."""
+    """Return the nodes that the user has excluded through the job's annotation."""
     return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
 
 
 def watched(job: Json) -> bool:
-    """Whether failures are answered with restarts."""
+    """Return whether the watchdog is enabled, so that the job is restarted after failures."""
     labels = job["metadata"].get("labels") or {}
     return labels.get(LABEL_WATCHDOG) == "true" or "watchdog" in (job.get("spec") or {})
 

@@ -1,4 +1,4 @@
-"""Every call of the tool to the API server. Used by the commands; knows nothing of how things are shown."""
+"""The CLI's client for the Kubernetes API server."""
 
 import base64
 import json
@@ -18,19 +18,21 @@ from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_RESTART, CONTAINER, LABEL_INCARNATION, LABEL_JOB, LABEL_JOB_UID
 from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
 
+from .job_summary import Snapshot, snapshot
+
 Json = dict[str, Any]
 FIELD_MANAGER = "kubectl-deepseek"
 CALL_SECONDS = 10.0
 AT_ONCE = 32
 ALL_SECONDS = 60.0
-"""For a command in all pods of a job."""
+"""The overall timeout for running a command in the pods of a job."""
 JOBS = f"/apis/{GROUP}/{VERSION}"
 PATHS = {
     (f"{GROUP}/{VERSION}", KIND): (JOBS, PLURAL),
     ("v1", "ConfigMap"): ("/api/v1", "configmaps"),
     ("v1", "Secret"): ("/api/v1", "secrets"),
 }
-"""What `submit` can apply: a job and what it reads."""
+"""Maps each kind that `submit` can apply to its API root and resource name."""
 TYPED_PATCH = "failed to create typed patch object"
 
 
@@ -39,7 +41,7 @@ class Cluster:
         self._api = api
         self.namespace = namespace
         self.options = options
-        """By which it was chosen, as ` --context prod`: commands that are to be copied need them, too."""
+        """The options that selected this cluster, such as ` --context prod`, to be repeated in suggested commands."""
 
     def within(self, namespace: str) -> "Cluster":
         return Cluster(self._api, namespace, self.options)
@@ -53,6 +55,11 @@ class Cluster:
                 f"there is no DeepSeekJob {name} in namespace {self.namespace};"
                 " `kubectl get deepseekjobs --all-namespaces` lists them"
             ) from error
+
+    def get_summary(self, name: str) -> Snapshot:
+        """Fetch a job and its pods, and summarize them for display."""
+        job = self.job(name)
+        return snapshot(job, self.pods(job))
 
     def jobs(self) -> list[Json]:
         try:
@@ -68,14 +75,14 @@ class Cluster:
         return [pod for pod in labeled if _belongs_to(pod, job)]
 
     def secret(self, name: str) -> dict[str, str]:
-        """Its keys, decoded."""
+        """Return the Base64-decoded data of a Secret."""
         found = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")
         return {key: base64.b64decode(value).decode() for key, value in (found.get("data") or {}).items()}
 
     def log_lines(
         self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None
     ) -> Iterator[str]:
-        """Lines of the trainer container, without their line ends. With `follow` until the container ends."""
+        """Yield the trainer container's log lines without newlines. With `follow`, continue until the container exits."""
         query = {"container": CONTAINER, "follow": str(follow).lower(), "previous": str(previous).lower()}
         if tail is not None:
             query["tailLines"] = str(tail)
@@ -88,14 +95,14 @@ class Cluster:
                 for line in lines:
                     yield line.decode(errors="replace")
         except urllib3.exceptions.HTTPError as error:
-            raise Unreachable(f"the log of pod {pod} broke off: {error}") from error
+            raise Unreachable(f"the log of pod {pod} was interrupted: {error}") from error
         finally:
             response.release_conn()
         if pending:
             yield pending.decode(errors="replace")
 
     def lacks_node(self, name: str) -> bool:
-        """False too where these credentials may not read nodes."""
+        """Return True if the node does not exist, and False if it exists or the user is not allowed to read nodes."""
         try:
             self._call("GET", f"/api/v1/nodes/{urllib.parse.quote(name)}", {}).drain_conn()
         except NotFound:
@@ -105,7 +112,7 @@ class Cluster:
         return False
 
     def apply(self, document: Json, force: bool = False) -> tuple[bool, tuple[str, ...]]:
-        """Server-side apply. Returns whether the object is new, and the server's warnings."""
+        """Apply an object with server-side apply. Returns whether it was created, and the server's warnings."""
         root, plural = PATHS[document["apiVersion"], document["kind"]]
         name = urllib.parse.quote(document["metadata"]["name"])
         path = f"{root}/namespaces/{self.namespace}/{plural}/{name}"
@@ -116,7 +123,7 @@ class Cluster:
             if plural == PLURAL:
                 self._say_if_not_installed()
             raise NotFound(
-                f"there is no namespace {self.namespace}; `kubectl create namespace {self.namespace}` makes it"
+                f"there is no namespace {self.namespace}; `kubectl create namespace {self.namespace}` creates it"
             ) from error
         warnings = response.headers.getlist("Warning")
         response.drain_conn()
@@ -124,20 +131,20 @@ class Cluster:
         return response.status == 201, tuple(w.split('"', 1)[-1].rstrip('"') for w in warnings)
 
     def suspend(self, job: Json, suspended: bool) -> None:
-        """Sets spec.runPolicy.suspend."""
+        """Set the job's `spec.runPolicy.suspend` field."""
         self._change(job, {"spec": {"runPolicy": {"suspend": suspended}}})
 
     def restart(self, job: Json, now: datetime) -> None:
-        """Asks for a restart by the annotation that the operator knows."""
+        """Request a restart of the job by setting its restart annotation to `now`."""
         self._change(job, {"metadata": {"annotations": {ANNOTATION_RESTART: f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}}})
 
     def avoid(self, job: Json, nodes: Sequence[str]) -> None:
-        """The nodes that new pods keep off; none: the annotation goes."""
+        """Set the job's annotation that lists excluded nodes, or remove it if the list is empty."""
         self._change(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
 
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
-        """Exit code and output of a command in the trainer container. Unreachable when it takes longer."""
-        api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() changes it while it is used
+        """Run a command in the trainer container and return its exit code and output. Raises Unreachable on timeout."""
+        api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() modifies the client it uses
         try:
             channel = stream.stream(
                 api.connect_get_namespaced_pod_exec,
@@ -151,13 +158,16 @@ class Cluster:
             )
             channel.run_forever(timeout=seconds)
             if channel.returncode is None:
-                raise Unreachable(f"pod {pod} has not answered within {seconds:.0f} s")
+                raise Unreachable(f"pod {pod} did not respond within {seconds:.0f} s")
             return channel.returncode, channel.read_all().strip()
         except client.ApiException as error:
-            raise Refused(f"the API server does not run a command in pod {pod}: {_said(error)}") from error
+            raise Refused(f"the API server refused to run a command in pod {pod}: {_said(error)}") from error
 
     def execute_in(self, pods: Sequence[str], command: Sequence[str]) -> dict[str, tuple[int, str]]:
-        """The same in many pods at once, by name. Who does not answer in time is left out; CliError when all refuse."""
+        """Run a command in several pods concurrently and return the exit code and output by pod name.
+
+        Pods that fail or time out are omitted. If no pod returns a result, a CliError from one of them is raised.
+        """
         threads = ThreadPoolExecutor(AT_ONCE)
         asked = {threads.submit(self.execute, pod, command, CALL_SECONDS): pod for pod in pods}
         ended, _ = wait(asked, ALL_SECONDS)
@@ -177,7 +187,7 @@ class Cluster:
             self._call("DELETE", path, {}).drain_conn()
 
     def _change(self, job: Json, body: Json) -> None:
-        """Of the very job that was read: another of its name is refused."""
+        """Merge-patch a job. Including its UID makes the patch fail if the job has been deleted and recreated."""
         path = f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{job['metadata']['name']}"
         body = {**body, "metadata": {**body.get("metadata", {}), "uid": job["metadata"]["uid"]}}
         query = {"fieldManager": FIELD_MANAGER}
@@ -188,7 +198,7 @@ class Cluster:
             self._json("GET", JOBS)
         except NotFound as error:
             raise NotFound(
-                "this cluster does not know DeepSeekJobs; install the chart first:"
+                "the DeepSeekJob CRD is not installed in this cluster; install the chart first:"
                 " helm install deepseekjob charts/deepseekjob -n deepseekjob-system --create-namespace"
             ) from error
 
@@ -197,11 +207,11 @@ class Cluster:
         try:
             return dict(json.loads(response.data))
         except urllib3.exceptions.HTTPError as error:
-            raise Unreachable(f"the answer of the API server broke off: {_root_cause(error)}") from error
+            raise Unreachable(f"the API server's response was interrupted: {_root_cause(error)}") from error
         except ValueError as error:
             host = self._api.configuration.host
             raise CliError(
-                f"what answers at {host} is no API server, or wants a login: log in, or see --context"
+                f"the server at {host} is not a Kubernetes API server or requires a login: log in, or check --context"
             ) from error
         finally:
             response.release_conn()
@@ -215,7 +225,7 @@ class Cluster:
         content_type: str = "application/json",
         limited: bool = True,
     ) -> urllib3.BaseHTTPResponse:
-        """The response with its body not read yet. `limited`: give up when no byte comes for a while."""
+        """Send an API request and return the response with its body unread. Raises CliError for an error status."""
         headers = {"Accept": "application/json", "Content-Type": content_type}
         prepared = self._api.param_serialize(
             method,
@@ -230,14 +240,14 @@ class Cluster:
             response: urllib3.BaseHTTPResponse = self._api.call_api(*prepared, _request_timeout=timeout).response
         except (urllib3.exceptions.HTTPError, OSError) as error:
             host = self._api.configuration.host
-            raise Unreachable(f"the API server at {host} does not answer ({_root_cause(error)})") from error
+            raise Unreachable(f"the API server at {host} is unreachable ({_root_cause(error)})") from error
         if response.status >= 400:
             raise _error(response.status, response.data)
         return response
 
 
 def connect(kubeconfig: Path | None, context: str | None, namespace: str | None) -> Cluster:
-    """By the usual rules: --kubeconfig, KUBECONFIG, ~/.kube/config, the pod's own account."""
+    """Connect to a cluster using --kubeconfig, KUBECONFIG, ~/.kube/config or the pod's service account, in that order."""
     configuration = client.Configuration()
     configuration.retries = False
     paths = str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
@@ -255,8 +265,10 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
 
 
 def _context(paths: str, wanted: str | None) -> tuple[str | None, str | None]:
-    """The context in use and its namespace. Of several files the first that says something counts, as for kubectl: the client
-    would take the last one's."""
+    """Return the selected kubeconfig context and its namespace.
+
+    As in kubectl, the first file that sets a value wins. The Python client would use the last one.
+    """
     current, namespaces = None, dict[str, str | None]()
     for path in (Path(one).expanduser() for one in paths.split(os.pathsep) if one):
         content = (yaml.safe_load(path.read_text()) if path.exists() else None) or {}
@@ -272,7 +284,7 @@ def _in_pod(configuration: Any, namespace: str | None) -> Cluster:
         config.load_incluster_config(client_configuration=configuration)
         own = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
     except (config.ConfigException, OSError) as error:
-        raise CliError("there is no kubeconfig; set KUBECONFIG or give --kubeconfig") from error
+        raise CliError("there is no kubeconfig; set KUBECONFIG or pass --kubeconfig") from error
     return Cluster(client.ApiClient(configuration), namespace or own)
 
 
@@ -284,7 +296,7 @@ def _error(status: int, body: bytes) -> CliError:
     message = str(parsed.get("message") or body.decode(errors="replace") or f"HTTP {status}")
     if status == 404:
         return NotFound(message)
-    if message.startswith(TYPED_PATCH):  # a 500 for what is the file's mistake
+    if message.startswith(TYPED_PATCH):  # The API server reports this user error with status 500.
         field, _, what = message.rpartition(": ")
         return Refused(f"{field.rpartition(': ')[2].lstrip('.')}: {what}; correct or remove it", code=422)
     if status >= 500 or status == 429:
@@ -305,7 +317,7 @@ def _root_cause(error: BaseException) -> str:
 
 
 def _said(error: client.ApiException) -> str:
-    """Without the headers: the library for exec puts them between the status line and the server's object."""
+    """Extract the server's message from a failed exec handshake, whose error text also contains the HTTP headers."""
     parts = str(error.reason).split(" -+-+- ")
     try:
         return str(json.loads(parts[-1])["message"])
@@ -316,7 +328,6 @@ def _said(error: client.ApiException) -> str:
 def _belongs_to(pod: Json, job: Json) -> bool:
     labels = pod["metadata"]["labels"]
     incarnation = labels.get(LABEL_INCARNATION, "")
-    issued = incarnation.isdecimal() and int(incarnation) < (job.get("status") or {}).get("internal", {}).get(
-        "nextIncarnation", 0
-    )
+    next_incarnation = (job.get("status") or {}).get("internal", {}).get("nextIncarnation", 0)
+    issued = incarnation.isdecimal() and int(incarnation) < next_incarnation
     return bool(issued and labels.get(LABEL_JOB_UID) == job["metadata"]["uid"])

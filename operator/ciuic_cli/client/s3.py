@@ -1,4 +1,4 @@
-"""What lies in a job's S3 store, read from here with the keys of the job's Secret. Used by `kubectl deepseek evidence`."""
+"""Downloads diagnostics from a job's S3 bucket, using the credentials in the job's Secret."""
 
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -14,15 +14,15 @@ Json = dict[str, Any]
 
 SECONDS = 10
 AT_ONCE = 10
-"""As many as a client of boto3 has connections."""
+"""The number of concurrent downloads matches the size of boto3's connection pool."""
 
 
 def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dict[str, bytes]:
-    """All objects in the folder of `place` (s3://bucket/folder/name), by name.
+    """Download all objects in the same directory as an S3 URI, and return them by file name. Raises CliError.
 
-    `checkpoint`: spec.checkpoint of the job. `keys`: AWS_ACCESS_KEY_ID and the like; empty: those that boto3 finds.
+    `checkpoint` is the job's `spec.checkpoint`. `keys` holds the AWS credentials; if empty, boto3's defaults are used.
     """
-    import boto3  # here, since it is slow to import and no other command needs it
+    import boto3  # This import is slow, and no other subcommand needs it.
     from botocore.config import Config
     from botocore.exceptions import BotoCoreError, ClientError
 
@@ -53,8 +53,8 @@ def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dic
 
         with ThreadPoolExecutor(AT_ONCE) as threads:
             found = track(
-                threads.map(read, wanted), "reading", len(wanted), console=console(stderr=True), transient=True
+                threads.map(read, wanted), "Downloading", len(wanted), console=console(stderr=True), transient=True
             )
             return dict(zip(wanted, found, strict=True))
     except (BotoCoreError, ClientError, ValueError) as error:
-        raise CliError(f"s3://{bucket}/{folder} can not be read from here: {error}") from error
+        raise CliError(f"s3://{bucket}/{folder} cannot be read from this machine: {error}") from error

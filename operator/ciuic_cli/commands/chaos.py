@@ -1,34 +1,75 @@
-"""Which pod `chaos` hurts, and whether it may. Pure; the command is in `__main__`."""
+"""The `chaos` subcommand, which injects a fault into a running job."""
 
 from collections.abc import Sequence
+from typing import Annotated
 
+import typer
+from rich.text import Text
+
+from ciuic_api.chaos import Chaos
 from ciuic_api.names import ANNOTATION_CHAOS, LABEL_INCARNATION, LABEL_SLOT
-from ciuic_cli.client.job_summary import Json, Snapshot
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import (
+    Json,
+    Snapshot,
+    snapshot,
+)
+from ciuic_cli.client.kube import ALL_SECONDS
+from ciuic_cli.common.console import out
 from ciuic_cli.common.errors import CliError
+
+from .options import Context, JobName, Kubeconfig, Namespace, print_watch_hint
 
 IN_POD = ("python", "-m", "ciuic_trainer.chaos")
 
 
+def inject_fault(
+    fault: Annotated[Chaos, typer.Argument(help=f"One of: {', '.join(Chaos)}.", metavar="FAULT")],
+    name: JobName,
+    rank: Annotated[int, typer.Option("--rank", "-r", min=0, help="Target rank; pod faults affect its pod.")] = 0,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Inject a fault into a job to test its recovery.
+
+    Requires the chart value chaos.allowed=true.
+    """
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.job(name)
+    summary = snapshot(job, [])
+    if summary.over:
+        raise CliError(f"{name} has finished ({summary.state}); cannot inject a fault")
+    pod = pod_of(cluster.pods(job), summary, rank)
+    target = f"rank {rank} (pod {pod['metadata']['name']}, node {pod['spec'].get('nodeName', 'none')})"
+    if fault.of_pod:
+        cluster.delete_pod(pod["metadata"]["name"], evict=fault is Chaos.EVICT_POD)
+    else:
+        code, output = cluster.execute(pod["metadata"]["name"], (*IN_POD, fault.value, str(rank)), ALL_SECONDS)
+        if code:
+            raise CliError(f"{output or f'exit code {code}'} ({target})")
+    out.print(Text(f"Injected a fault into {target}: {fault.value}"), soft_wrap=True)
+    print_watch_hint(cluster, name)
+
+
 def pod_of(pods: Sequence[Json], job: Snapshot, rank: int) -> Json:
-    """The living pod of the rank; an error when there is none, or when its maker has not allowed chaos."""
+    """Return the active pod of a rank. Raises CliError if there is none or it does not allow fault injection."""
     ranks = job.nodes * job.ranks_per_node
     if rank >= ranks:
         raise CliError(f"{job.name} has no rank {rank}; its ranks are 0 to {ranks - 1}")
     slot = str(rank // job.ranks_per_node)
     living = [pod for pod in pods if pod["metadata"]["labels"].get(LABEL_SLOT) == slot and _lives(pod)]
     if not living:
-        raise CliError(f"rank {rank} of {job.name} has no living pod ({job.state}: {job.message})")
+        raise CliError(f"rank {rank} of {job.name} has no active pod ({job.state}: {job.message})")
     pod = max(living, key=lambda pod: int(pod["metadata"]["labels"].get(LABEL_INCARNATION, "0")))
     if (pod["metadata"].get("annotations") or {}).get(ANNOTATION_CHAOS) != "allowed":
         raise CliError(
-            f"pod {pod['metadata']['name']} was made by an installation that does not allow chaos; set chaos.allowed of"
-            " the chart to true, then delete the pod or apply the job anew"
+            f"pod {pod['metadata']['name']} was created with fault injection disabled; set the chart value"
+            " chaos.allowed to true, then delete the pod or recreate the job"
         )
     return pod
 
 
 def _lives(pod: Json) -> bool:
-    return "deletionTimestamp" not in pod["metadata"] and (pod.get("status") or {}).get("phase") in (
-        "Pending",
-        "Running",
-    )
+    phase = (pod.get("status") or {}).get("phase")
+    return "deletionTimestamp" not in pod["metadata"] and phase in ("Pending", "Running")

@@ -1,38 +1,83 @@
-"""Which lines of which pods `logs` shows, and the merging of live ones. The choice is pure."""
+"""The `logs` subcommand, which filters pod logs by rank and merges live streams."""
 
 import queue
 import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Annotated
+
+import typer
+from rich.text import Text
 
 from ciuic_api.names import JSON_RECORD_PREFIX
-from ciuic_cli.client.job_summary import Pod, Snapshot
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import (
+    Pod,
+    Snapshot,
+)
+from ciuic_cli.common.console import err, out
 from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
 
+from .options import Context, JobName, Kubeconfig, Namespace
+
 PREFIX = re.compile(r"^\[rank (\d+)\] ")
-"""The agent puts it before each line of a rank; a line without it is the agent's own."""
+"""The agent adds this prefix to each line of rank output. Lines without it come from the agent itself."""
 REFRESH_SECONDS = 2.0
 TAIL_FACTOR = 50
+RANK_COLORS = ("cyan", "green", "magenta", "yellow", "blue", "red")
+
+
+def show_logs(
+    name: JobName,
+    rank: Annotated[str, typer.Option("--rank", "-r", help="A rank number, 'all' or 'failed'.")] = "0",
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines until the job finishes.")] = False,
+    tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per pod.")] = None,
+    json: Annotated[bool, typer.Option("--json", help="Print the trainer's structured records as JSON Lines.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Print the logs of one rank, all ranks or the rank that failed last."""
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.get_summary(name)
+    selection = replace(select(job, rank), records=json)
+    if selection.remark:
+        err.print(Text(selection.remark, style="yellow"), soft_wrap=True)
+    if follow:
+        lines = followed(lambda: cluster.get_summary(name), selection, cluster.log_lines, tail)
+    else:
+        lines = recorded(job, selection, cluster.log_lines, tail)
+    for line in lines:
+        _print_line(line)
+
+
+def _print_line(line: str) -> None:
+    prefix = PREFIX.match(line)
+    if not out.is_terminal or prefix is None:
+        print(line, flush=True)
+        return
+    color, content = RANK_COLORS[int(prefix[1]) % len(RANK_COLORS)], line[prefix.end() :]
+    out.print(Text.assemble((prefix[0], color), (content, "dim" if content.startswith("{") else "")), soft_wrap=True)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Selection:
-    """`slots` None: every pod. `ranks` None: every line of these pods, the agents' own included."""
+    """Selects log lines by slot and rank. None matches everything; for `ranks`, that includes the agent's own lines."""
 
     slots: frozenset[int] | None = None
     ranks: frozenset[int] | None = None
     records: bool = False
-    """What is written for programs, and nothing else; else all but that."""
+    """If true, only structured JSON records are shown. If false, they are hidden."""
     remark: str = ""
-    """Said before the lines, where the choice needs a word."""
+    """An optional explanation of the selection, printed before the log lines."""
 
     def wants_pod(self, pod: Pod) -> bool:
         return self.slots is None or pod.slot in self.slots
 
     def shown(self, line: str, slot: int) -> str | None:
-        """The line as it is printed, or None."""
+        """Format a log line for printing, or return None if it is not selected."""
         found = PREFIX.match(line)
         if self.ranks is not None and (found is None or int(found[1]) not in self.ranks):
             return None
@@ -43,18 +88,16 @@ class Selection:
 
 
 def select(job: Snapshot, rank: str) -> Selection:
-    """Of `--rank`: a number, `all` or `failed`."""
+    """Parse the `--rank` option, which is a rank number, `all` or `failed`. Raises CliError."""
     if rank == "all":
         return Selection()
     if rank == "failed":
         return _failed(job)
     if not rank.isdecimal():
-        raise CliError(f"--rank is {rank!r}; write a number, all or failed")
+        raise CliError(f"--rank is {rank!r}; use a number, all or failed")
     number, world = int(rank), job.nodes * job.ranks_per_node
     if number >= world:
-        raise CliError(
-            f"--rank is {number} but job {job.name} has {world} ranks; write 0 to {world - 1}, all or failed"
-        )
+        raise CliError(f"--rank is {number} but job {job.name} has {world} ranks; use 0 to {world - 1}, all or failed")
     return Selection(slots=frozenset({number // job.ranks_per_node}), ranks=frozenset({number}))
 
 
@@ -74,11 +117,11 @@ def _failed(job: Snapshot) -> Selection:
 
 
 Lines = Callable[..., Iterable[str]]
-"""As `Cluster.log_lines`."""
+"""A function that yields the log lines of a pod and accepts the options `follow`, `previous` and `tail`."""
 
 
 def recorded(job: Snapshot, selection: Selection, lines: Lines, tail: int | None) -> Iterator[str]:
-    """What the pods have written so far, pod after pod; a container that was restarted first as it was before."""
+    """Yield the existing log lines, pod by pod. For a restarted container, the previous log comes first."""
     pods = [pod for pod in job.pods if selection.wants_pod(pod) and pod.ready_to_log]
     if not pods:
         raise CliError(_no_pods(job, selection))
@@ -86,7 +129,7 @@ def recorded(job: Snapshot, selection: Selection, lines: Lines, tail: int | None
         if tail is None:
             yield from _written(pod, selection, lines)
             continue
-        # Reading all of a long log for its last lines is slow, and how many of them are this rank's is not known.
+        # Reading a whole log is slow, so first try a tail that probably has enough lines of the selected rank.
         for server_tail in (TAIL_FACTOR * tail, None):
             kept = list(_written(pod, selection, lines, server_tail))
             if len(kept) >= tail:
@@ -104,30 +147,30 @@ def _written(pod: Pod, selection: Selection, lines: Lines, server_tail: int | No
         except (NotFound, Refused) as error:
             if isinstance(error, Refused) and error.code in (401, 403):
                 raise
-            # else the previous container's log is gone, or the pod went meanwhile
+            # Otherwise the previous container's log or the pod itself no longer exists.
 
 
 @dataclass(frozen=True)
 class _Ended:
-    """The stream of a container's log."""
+    """Signals that the log stream of a container has ended."""
 
     container: tuple[str, int]
     left: int | None
-    """How many older lines another one has to begin with, as `tail`."""
+    """The number of earlier lines to request when the log stream is reopened."""
     refused: Refused | None = None
 
 
 def followed(
     look: Callable[[], Snapshot], selection: Selection, lines: Lines, tail: int | None, wait: float = REFRESH_SECONDS
 ) -> Iterator[str]:
-    """Lines as they come, from the pods there are and those that replace them, until the job is over.
+    """Yield new log lines from current and replacement pods until the job finishes.
 
-    A load balancer or an API server that ends may cut a stream: while its container runs it is taken up again, without what was
-    written in between. One of which nothing came begins anew.
+    An interrupted stream is reopened while its container runs, and lines written in the meantime are skipped. A stream that
+    had not delivered any lines is reopened with its original `tail`.
     """
     arrived: queue.SimpleQueue[str | _Ended] = queue.SimpleQueue()
     ended: dict[tuple[str, int], tuple[float, int | None] | None] = {}
-    """Of each container whose log was asked for: when its stream ended, and the `tail` of another one."""
+    """Maps each container to None while it is streaming, and then to the stream's end time and the `tail` for reopening it."""
     live = 0
     job: Snapshot | None = None
 
@@ -140,9 +183,9 @@ def followed(
                 if shown is not None:
                     arrived.put(shown)
         except Refused as error:
-            refused = error if error.code in (401, 403) else None  # else the pod went
+            refused = error if error.code in (401, 403) else None  # Other codes mean that the pod is gone.
         except (NotFound, Unreachable):
-            pass  # the pod went; whatever replaces it is found at the next look
+            pass  # The next poll reopens the stream or finds the replacement pod.
         finally:
             arrived.put(_Ended((pod.uid, pod.restarts), left, refused))
 
@@ -158,7 +201,7 @@ def followed(
             if not selection.wants_pod(pod) or not pod.ready_to_log:
                 continue
             if container not in ended:
-                # The tail counts lines of all ranks: exact for one pod, one rank; else a little more or less.
+                # The server counts the lines of all ranks in the pod, so the tail is approximate.
                 last = tail if first else None
             elif (stream := ended[container]) and pod.runs and not job.over and time.monotonic() - stream[0] >= wait:
                 last = stream[1]
@@ -169,7 +212,7 @@ def followed(
             live += 1
         if job.over and live == 0:
             return
-        until = time.monotonic() + wait  # pods are looked for also while others print
+        until = time.monotonic() + wait  # Poll for new pods even while lines keep arriving.
         while (left := until - time.monotonic()) > 0:
             try:
                 line = arrived.get(timeout=left)
@@ -187,5 +230,5 @@ def followed(
 def _no_pods(job: Snapshot, selection: Selection) -> str:
     if selection.slots is not None and job.pods:
         slots = ", ".join(map(str, sorted(selection.slots)))
-        return f"no pod of slot {slots} has started yet, or it was replaced and its log went with it; use --rank all"
+        return f"no pod of slot {slots} has started yet, or it was replaced and its log was deleted; use --rank all"
     return f"job {job.name} has no pod with a log now; it is {job.state}, {job.reason}: {job.message}"

@@ -1,4 +1,4 @@
-"""Reading and checking a job's file before it is sent, and explaining what the server then refuses. Pure."""
+"""The `submit` subcommand, which validates a job file, applies it and explains rejections by the API server."""
 
 import difflib
 import json
@@ -6,21 +6,31 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, get_args
+from pathlib import Path
+from typing import Annotated, Any, get_args
 
+import typer
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from ciuic_api import API_VERSION, KIND
-from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, MAX_JOB_NAME
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG, MAX_JOB_NAME
 from ciuic_api.schema import QUANTITY, Quantity, find_range_errors, without_nulls
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import load_documents as documents_of
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training
-from ciuic_cli.client.kube import PATHS
-from ciuic_cli.common.errors import CliError, Refused
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import (
+    get_terminal_state,
+    watched,
+)
+from ciuic_cli.client.kube import PATHS, Cluster
+from ciuic_cli.common.console import out, print_hint, print_warning
+from ciuic_cli.common.errors import CliError, Refused, Unreachable
+
+from .options import Context, Kubeconfig, Namespace, print_watch_hint, read_file
 
 Json = dict[str, Any]
 
@@ -28,7 +38,7 @@ Json = dict[str, Any]
 @dataclass(frozen=True, kw_only=True)
 class Submission:
     documents: tuple[Json, ...]
-    """In the order in which they are applied: what a job reads before the job."""
+    """The objects in the order in which they are applied: ConfigMaps and Secrets first, then jobs."""
     warnings: tuple[str, ...] = ()
 
     @property
@@ -36,8 +46,72 @@ class Submission:
         return tuple(document for document in self.documents if document["kind"] == KIND)
 
 
+def submit_file(
+    file: Annotated[Path, typer.Argument(help="YAML file with jobs, ConfigMaps and Secrets, or - for standard input.")],
+    force_conflicts: Annotated[bool, typer.Option(help="Overwrite fields that another client has set.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Validate a job file and apply it."""
+    submission = read(read_file(file), str(file))
+    for warning in submission.warnings:
+        print_warning(warning)
+    estimates = {} if submission.warnings else {job["metadata"]["name"]: memory(job) for job in submission.jobs}
+    cluster = kube.connect(kubeconfig, context, namespace)
+    for document in submission.documents:
+        _apply(_select_namespace(cluster, document, namespace), document, force_conflicts)
+    for job in submission.jobs:
+        name = job["metadata"]["name"]
+        if needed := estimates.get(name):
+            print_hint(f"Job {name} needs {needed}.")
+        if not watched(job):
+            print_hint(
+                f'Job {name} is not restarted when it fails. To enable restarts, add the label {LABEL_WATCHDOG}: "true".'
+            )
+        print_watch_hint(_select_namespace(cluster, job, namespace), name)
+
+
+def _select_namespace(cluster: Cluster, document: Json, requested: str | None) -> Cluster:
+    """Return a client for the object's namespace, which defaults to the one from the command line or context."""
+    namespace = document["metadata"].get("namespace") or cluster.namespace
+    if requested is not None and namespace != requested:
+        raise CliError(f"the file sets namespace {namespace}, but --namespace is {requested}; they must match")
+    return cluster.within(namespace)
+
+
+def _fetch_terminal_state(cluster: Cluster, document: Json) -> str:
+    """Return the state of the finished job that has this object's name, or an empty string if there is none."""
+    if document["kind"] != KIND:
+        return ""
+    try:
+        return get_terminal_state(cluster.job(document["metadata"]["name"]))
+    except CliError:
+        return ""
+
+
+def _apply(cluster: Cluster, document: Json, force: bool) -> None:
+    name = document["metadata"]["name"]
+    try:
+        created, warnings = cluster.apply(document, force)
+    except Refused as error:
+        state = _fetch_terminal_state(cluster, document)
+        if state and error.causes:
+            raise CliError(
+                f"{name} has finished ({state}) and cannot be changed; delete it and submit it again to resume from"
+                " its newest checkpoint"
+            ) from error
+        raise CliError(explain(error, document)) from error
+    except Unreachable as error:
+        raise Unreachable(f"{error}{suggest_spec_path(document)}") from error
+    for warning in warnings:
+        print_warning(warning)
+    action = "created" if created else "applied"
+    out.print(f"{document['kind'].lower()} {name} {action} in namespace {cluster.namespace}")
+
+
 def read(text: str, file: str) -> Submission:
-    """Raises CliError with one sentence for what can be known without the server."""
+    """Parse and validate a job file without contacting the API server. Raises CliError."""
     try:
         documents = [_known(document, file) for document in documents_of(text)]
     except ValueError as error:
@@ -47,7 +121,7 @@ def read(text: str, file: str) -> Submission:
         if document["kind"] == KIND:
             warnings += check(document, file)
     if not any(document["kind"] == KIND for document in documents):
-        raise CliError(f"{file} holds no {KIND}; `kubectl apply -f {file}` applies other things")
+        raise CliError(f"{file} contains no {KIND}; `kubectl apply -f {file}` applies other kinds")
     return Submission(
         documents=tuple(sorted(documents, key=lambda document: document["kind"] == KIND)), warnings=tuple(warnings)
     )
@@ -55,7 +129,9 @@ def read(text: str, file: str) -> Submission:
 
 def _known(document: Any, file: str) -> Json:
     if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
-        raise CliError(f"{file} holds a document that is no Kubernetes object: it needs apiVersion, kind and metadata")
+        raise CliError(
+            f"{file} contains a document that is not a Kubernetes object: it needs apiVersion, kind and metadata"
+        )
     kind, version = document.get("kind"), document.get("apiVersion")
     if kind == KIND and version != API_VERSION:
         raise CliError(f"{file}: apiVersion is {version!r}; write {API_VERSION}")
@@ -67,21 +143,23 @@ def _known(document: Any, file: str) -> Json:
     for field in ("labels", "annotations"):
         given = document["metadata"].get(field) or {}
         if not isinstance(given, dict):
-            raise CliError(f"{file}: metadata.{field} of the {kind} is {given!r}; write a key and a value, as a: b")
+            raise CliError(f"{file}: metadata.{field} of the {kind} is {given!r}; it must be a map of key: value pairs")
         for key, value in given.items():
             if not isinstance(value, str):
-                text = str(value).lower() if isinstance(value, bool) else "" if value is None else str(value)
-                raise CliError(f'{file}: metadata.{field} {key} is no text; put it in quotes: {key}: "{text}"')
+                text = "" if value is None else str(value)
+                if isinstance(value, bool):
+                    text = text.lower()
+                raise CliError(f'{file}: metadata.{field} {key} must be a string; put it in quotes: {key}: "{text}"')
     return document
 
 
 def check(job: Json, file: str) -> list[str]:
-    """Warnings; raises CliError for what the server would refuse as well. It has the last word: it may be newer."""
+    """Validate a job, raising CliError if it is invalid. Returns warnings for unknown fields, which a newer server may accept."""
     name, spec = job["metadata"]["name"], job.get("spec")
     if len(name) > MAX_JOB_NAME:
         raise CliError(
             f"{file}: metadata.name has {len(name)} characters and must not have more than {MAX_JOB_NAME}:"
-            " pod names are made from it; shorten it"
+            " pod names are derived from it; shorten it"
         )
     if not isinstance(spec, dict):
         raise CliError(f"{file}: spec is missing; see docs/api.md")
@@ -105,13 +183,15 @@ def check(job: Json, file: str) -> list[str]:
 
 
 def _parsed(job: Json) -> JobSpec:
-    """The server drops a key that YAML leaves empty, and knows fields by their names in the CRD alone."""
+    """Parse a job spec as the API server does: drop null values and accept only the CRD's field names."""
     return JobSpec.model_validate(without_nulls(job["spec"]), by_alias=True, by_name=False)
 
 
 def memory(job: Json) -> str | None:
-    """What a rank of a job will need; None where the server refuses a number. Raises CliError for a model that no rank
-    can train."""
+    """Describe the estimated memory per rank, or return None for a custom script or out-of-range settings.
+
+    Raises CliError if the model is too large to train.
+    """
     spec = _parsed(job)
     if spec.training is None or any(find_range_errors(spec)):
         return None
@@ -121,11 +201,11 @@ def memory(job: Json) -> str | None:
     needed = str(estimate_memory(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
     if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
         return f"about {needed}"
-    return f"at least {needed}, and with auto takes what there is"
+    return f"at least {needed}; settings that are auto will grow to use the available memory"
 
 
 def training(job: Json) -> Training | None:
-    """None for a job with a command. Raises CliError for numbers that the server would refuse."""
+    """Return the resolved `spec.training`, or None for a custom script. Raises CliError for out-of-range values."""
     found = _parsed(job).training
     if found is None:
         return None
@@ -136,32 +216,35 @@ def training(job: Json) -> Training | None:
 
 def _mistake(mistake: Mapping[str, Any]) -> str:
     if mistake["type"] == "invalid_key":
-        return f"{_dotted(mistake['loc'][:-1])} has a key that YAML reads as true or false, as on or no; for alerts write when"
+        parent = _dotted(mistake["loc"][:-1])
+        return (
+            f"{parent} has a key that YAML reads as true or false, such as `on` or `no`; in alerts, use the key `when`"
+        )
     field = _dotted(mistake["loc"])
     if mistake["type"] == "missing":
         return f"{field} is missing; see docs/api.md"
     said = f"{field} is {mistake['input']!r}"
     if mistake["type"] == "tuple_type":
-        return f"{said}: it is a list; write [{', '.join(_words(mistake['input']))}]"
+        return f"{said}: it must be a list; write [{', '.join(_words(mistake['input']))}]"
     if mistake["type"] == "model_type":
-        return f"{said}: it has fields of its own; see docs/api.md, or write {{}} for the defaults"
+        return f"{said}: it must be an object; see docs/api.md, or write {{}} for the defaults"
     if mistake["type"] == "string_type" and _is_quantity(mistake["loc"]):
-        return f"{said}: write its unit too, for example {mistake['input']}Gi"
+        return f"{said}: add a unit, for example {mistake['input']}Gi"
     if mistake["type"] == "string_type":
-        return f'{said}: it is a text; write "{mistake["input"]}"'
+        return f'{said}: it must be a string; write "{mistake["input"]}"'
     if mistake["type"] == "string_pattern_mismatch" and mistake["ctx"]["pattern"] == QUANTITY:
         return f"{said}: write a quantity, for example 500G or 500Gi"
-    if mistake["input"] == "auto":  # as Hugging Face's files have it, which its Trainer fills in
-        return f"{said}: nobody fills it in here; write a number, or remove it"
+    if mistake["input"] == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
+        return f"{said}: auto is not supported for this field; write a number, or remove it"
     why = mistake["msg"].removeprefix("Value error, ")
     return f"{said}: {why[0].lower()}{why[1:]}"
 
 
 def _words(text: object) -> list[str]:
-    """As a shell takes them."""
+    """Split a string into arguments as a shell would."""
     try:
         return shlex.split(str(text))
-    except ValueError:  # a quotation mark alone
+    except ValueError:  # unbalanced quotes
         return [str(text)]
 
 
@@ -169,11 +252,11 @@ def _unknown(location: tuple[int | str, ...]) -> str:
     known = _fields_at(location[:-1])
     close = difflib.get_close_matches(str(location[-1]), known, n=1)
     hint = f"; did you mean {close[0]}?" if close else ""
-    return f"{_dotted(location)} is a field that this tool does not know{hint}"
+    return f"{_dotted(location)} is an unknown field{hint}"
 
 
 def _fields_at(location: Iterable[int | str]) -> list[str]:
-    """Names of the fields beside an unknown one."""
+    """Return the valid field names of the object at a path in the job spec."""
     return [str(info.alias) for info in _infos_at(location)]
 
 
@@ -215,7 +298,7 @@ def suggest_spec_path(document: Json) -> str:
 
 
 def explain(error: Refused, document: Json) -> str:
-    """The server's refusal in the words of the person who wrote the file."""
+    """Rewrite a rejection by the API server as a message that names the fields in the user's file."""
     label = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
     if label and any(field.startswith("metadata.labels") and str(label) in message for field, message in error.causes):
         problem = f"the API server rejected the label {ANNOTATION_CHECKPOINT_PATH}: a URL is not a valid label value."
@@ -223,7 +306,7 @@ def explain(error: Refused, document: Json) -> str:
     if error.code == 409:
         return "\n".join(_conflict(field, message) for field, message in error.causes) or str(error)
     if error.code == 403 and not error.causes:
-        return f"you may not do this: {error}"
+        return f"permission denied: {error}"
     told = [
         _told(field, message, document)
         for field, message in error.causes
@@ -233,8 +316,8 @@ def explain(error: Refused, document: Json) -> str:
 
 
 def _conflict(field: str, message: str) -> str:
-    other = message.partition('"')[2].partition('"')[0] or "somebody else"
-    return f"{field.lstrip('.')} was last set by {other}; use --force-conflicts to set it all the same"
+    other = message.partition('"')[2].partition('"')[0] or "another client"
+    return f"{field.lstrip('.')} was last set by {other}; use --force-conflicts to overwrite it"
 
 
 def _format_value(document: Json, field: str) -> str:
@@ -249,7 +332,7 @@ def _format_value(document: Json, field: str) -> str:
 
 
 def _told(field: str, message: str, document: Json) -> str:
-    """`Invalid value: -1: nodes must be ...` as `spec.nodes is -1: nodes must be ...`."""
+    """Rewrite a validation cause such as `Invalid value: -1: must be ...` as `spec.nodes is -1: must be ...`."""
     head, _, rest = message.partition(": ")
     if head == "Invalid value" and rest:
         value, separator, sentence = rest.partition(": ")
@@ -269,5 +352,5 @@ def _sentence_of(rest: str) -> str:
 
 
 def _policy(message: str) -> str:
-    """Only the sentence of an admission policy or webhook, without who denied what."""
+    """Strip the prefix that names the admission policy or webhook from a denial message."""
     return re.split("denied (?:the )?request: ", message, maxsplit=1)[-1]

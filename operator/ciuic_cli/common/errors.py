@@ -1,20 +1,20 @@
-"""What may go wrong for the person at the keyboard, as one sentence each. `__main__` prints them."""
+"""The errors that the CLI reports to the user without a traceback."""
 
 
 class CliError(Exception):
-    """The message is shown as it is."""
+    """A command failed. The message is shown to the user unchanged."""
 
 
 class NotFound(CliError):
-    pass
+    """The requested Kubernetes object does not exist."""
 
 
 class Unreachable(CliError):
-    """No answer, or 5xx: worth trying again."""
+    """The API server did not respond, was overloaded or returned a server error. The request can be retried."""
 
 
 class Refused(CliError):
-    """The API server said no. `causes` are its (field, message) pairs."""
+    """The API server rejected the request. `causes` holds the (field, message) pairs from its response."""
 
     def __init__(self, message: str, causes: tuple[tuple[str, str], ...] = (), code: int = 0) -> None:
         super().__init__(message)

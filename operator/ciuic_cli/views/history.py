@@ -1,6 +1,6 @@
-"""What `kubectl deepseek history` shows: the newest failures of a job, what was done about each, and what it cost. Pure.
+"""Renders a job's recent failures, with the recovery time and lost steps of each.
 
-Tolerant as `snapshot` is: an entry of an older operator has no stages, one of a newer may have more than are known here.
+Missing and unknown recovery stages are tolerated, because the operator may be older or newer than the CLI.
 """
 
 from collections.abc import Mapping
@@ -21,43 +21,50 @@ UNKNOWN = "-"
 
 
 def history_view(job: Json) -> RenderableType:
-    """`job` is the object as the API server has it."""
+    """Render the failure history of a DeepSeekJob object as returned by the API server."""
     status = job.get("status") or {}
     ledger = status.get("failureHistory") or []
     name = Text.assemble((job["metadata"]["name"], "bold"), "  ")
     scripted = "command" in (job.get("spec") or {})
     if not ledger:
-        return Group(name.append("nothing has failed"), Text(totals(status, scripted), style="dim"))
+        return Group(name.append("no failures"), Text(totals(status, scripted), style="dim"))
     some = f"{len(ledger)} failures" if len(ledger) > 1 else "failure"
     if len(ledger) > RECENT_FAILURES:
         some = f"{RECENT_FAILURES} failures, and {len(ledger) - RECENT_FAILURES} older that restart limits depend on"
     older = (status.get("restarts") or {}).get("total", 0) > len(ledger) or len(ledger) >= RECENT_FAILURES
-    name.append(f"the newest {some}" if older else some if len(ledger) > 1 else "1 failure")
+    if older:
+        name.append(f"the newest {some}")
+    else:
+        name.append(some if len(ledger) > 1 else "1 failure")
     parts: list[RenderableType] = [
         name,
         Text(),
         _failures(ledger, status, scripted),
     ]
     if any(entry.get("stages") for entry in ledger):
-        parts += [Text(), Text("seconds of each recovery", style="dim"), _stages(ledger)]
+        parts += [Text(), Text("Recovery time by stage (seconds)", style="dim"), _stages(ledger)]
     return Group(*parts, Text(), Text(totals(status, scripted)))
 
 
 def totals(status: Json, scripted: bool) -> str:
-    """A script's steps are its own affair."""
+    """Summarize restarts, lost steps and ETTR in one line. Lost steps are omitted for custom scripts."""
     counts = status.get("restarts") or {}
-    said = [
-        f"restarts {counts.get('total', 0)} ({counts.get('software', 0) + counts.get('hardware', 0)} after failures,"
-        f" {counts.get('disruption', 0)} after disruptions)",
-        *([f"{counts['falsePositive']} mistaken"] if counts.get("falsePositive") else []),
-        *([] if scripted else [f"{status.get('progress', {}).get('lostSteps', 0):,} steps lost"]),
+    progress = status.get("progress", {})
+    failures = counts.get("software", 0) + counts.get("hardware", 0)
+    parts = [
+        f"restarts {counts.get('total', 0)} ({failures} after failures, {counts.get('disruption', 0)} after disruptions)"
     ]
-    share = ettr(status.get("progress", {}).get("ettr"), status.get("progress", {}).get("ettrLastHour"))
-    return "  ·  ".join([*said, *([f"ETTR {share}"] if share else [])])
+    if counts.get("falsePositive"):
+        parts.append(f"{counts['falsePositive']} false positive")
+    if not scripted:
+        parts.append(f"{progress.get('lostSteps', 0):,} steps lost")
+    if ratio := ettr(progress.get("ettr"), progress.get("ettrLastHour")):
+        parts.append(f"ETTR {ratio}")
+    return "  ·  ".join(parts)
 
 
 def ettr(whole: str | None, last_hour: str | None) -> str:
-    """`97.3 % (last hour 95.0 %)`, or empty while there is none."""
+    """Format the effective training time ratio as `97.3 % (last hour 95.0 %)`, or return an empty string if unknown."""
     if whole is None:
         return ""
     return f"{_percent(whole)} (last hour {_percent(last_hour)})" if last_hour is not None else _percent(whole)
@@ -75,7 +82,7 @@ def _class(entry: Json) -> str:
 
 def _failures(ledger: list[Json], status: Json, scripted: bool) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading in ("#", "WHEN (UTC)", "REASON", "CLASS", "WHO", "THEN", "LOST"):
+    for heading in ("#", "WHEN (UTC)", "REASON", "CLASS", "SOURCE", "RECOVERY", "LOST"):
         table.add_column(heading, overflow="fold", justify="right" if heading in ("#", "LOST") else "left")
     for number, entry in enumerate(ledger, 1):
         lost = entry.get("lostSteps")
@@ -83,7 +90,7 @@ def _failures(ledger: list[Json], status: Json, scripted: bool) -> Table:
             str(number),
             _when(entry),
             Text(entry.get("reason", ""), "yellow" if entry.get("recovered") else "red"),
-            _class(entry) + (", mistaken" if entry.get("falsePositive") else ""),
+            _class(entry) + (", false positive" if entry.get("falsePositive") else ""),
             _who(entry),
             _then(entry, status, newest=number == len(ledger), scripted=scripted),
             UNKNOWN if lost is None else f"{lost:,}",
@@ -98,24 +105,37 @@ def _when(entry: Json) -> str:
 
 def _who(entry: Json) -> str:
     rank, slot, node = entry.get("rank"), entry.get("slot"), entry.get("node")
-    one = [f"rank {rank}"] if rank is not None else [f"slot {slot}"] if slot is not None else []
-    return ", ".join([*one, *([node] if node else [])]) or UNKNOWN
+    process = None
+    if rank is not None:
+        process = f"rank {rank}"
+    elif slot is not None:
+        process = f"slot {slot}"
+    return ", ".join(filter(None, (process, node))) or UNKNOWN
 
 
 def _then(entry: Json, status: Json, newest: bool, scripted: bool) -> str:
-    """What was done, and what became of it where it did not end well."""
+    """Describe the step from which the job restarted after a failure, and the outcome if it has not recovered."""
     stages = entry.get("stages")
     if not stages:
         return UNKNOWN
     restored, tier = entry.get("restored"), entry.get("tier")
-    anew = "started again" if scripted and "restore" in stages else "from step 0" if tier else ""
-    start = f"from step {restored['step']} ({tier})" if restored else anew
+    start = ""
+    if restored:
+        start = f"from step {restored['step']} ({tier})"
+    elif scripted and "restore" in stages:
+        start = "script restarted"
+    elif tier:
+        start = "from step 0"
     if entry.get("recovered"):
         return start
-    over = status.get("state") in TERMINAL
-    under_way = newest and not over and status.get("attempt") == entry.get("attempt", 0) + 1
-    ending = "under way" if under_way else "not restarted" if newest and over and not start else "cut short"
-    return f"{start}, {ending}" if start else ending
+    finished = status.get("state") in TERMINAL
+    if newest and not finished and status.get("attempt") == entry.get("attempt", 0) + 1:
+        outcome = "in progress"
+    elif newest and finished and not start:
+        outcome = "not restarted"
+    else:
+        outcome = "interrupted"
+    return f"{start}, {outcome}" if start else outcome
 
 
 def _stages(ledger: list[Json]) -> Table:

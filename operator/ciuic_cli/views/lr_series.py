@@ -1,4 +1,4 @@
-"""The learning rates that a job's file plans, as series to draw. Used by `kubectl deepseek lr`. Pure."""
+"""Samples a job's learning rate schedule for plotting."""
 
 from dataclasses import dataclass
 
@@ -19,10 +19,10 @@ class Series:
 class Plan:
     title: str
     steps: tuple[int, ...]
-    """Where the series have their values."""
+    """The training steps at which every series is sampled."""
     series: tuple[Series, ...]
     landmarks: tuple[tuple[str, int], ...]
-    """Steps that people ask about."""
+    """Notable steps, such as the end of warmup, as (label, step) pairs."""
 
     @property
     def top(self) -> float:
@@ -33,12 +33,12 @@ class Plan:
 
 
 def plan(training: Training, points: int) -> Plan:
-    """At `points` steps spread evenly over the training, and at the landmarks."""
+    """Sample the learning rate at `points` evenly spaced steps and at notable steps such as the end of warmup."""
     config, last = training.learning_rate, training.steps
     named = (
         ("first step", 1),
-        ("end of the warm-up", config.warmup_steps),
-        ("half of the rest", (last + config.warmup_steps) // 2),
+        ("end of warmup", config.warmup_steps),
+        ("middle of decay", (last + config.warmup_steps) // 2),
         ("last step", last),
     )
     landmarks = tuple((name, step) for name, step in named if 1 <= step <= last)
@@ -50,7 +50,7 @@ def plan(training: Training, points: int) -> Plan:
     if config.reduce_on_plateau is not None:
         floor, (lowest, *_) = config.reduce_on_plateau.floor, series
         values = tuple(value * floor for value in lowest.values)
-        series.append(Series(f"{lowest.label}, lowest that a flat loss makes of it", values))
+        series.append(Series(f"{lowest.label}, minimum with reduceOnPlateau", values))
     return Plan(
         title=f"{config.schedule} over {last:,} steps, peak {config.peak:g}",
         steps=tuple(steps),
@@ -73,5 +73,5 @@ def _series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
 
 
 def _shown(found: tuple[LayerGroup, ...]) -> tuple[LayerGroup, ...]:
-    """The first, the middle one and the last."""
+    """Select the layer groups to plot: all of them if there are few, otherwise the first, middle and last."""
     return found if len(found) <= MAX_BANDS_SHOWN else (found[0], found[len(found) // 2], found[-1])

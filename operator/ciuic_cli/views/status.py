@@ -1,4 +1,4 @@
-"""How a job looks in the terminal. Pure: from a Snapshot and the time to something that rich can print."""
+"""Pure functions that render a job's status for the terminal."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -39,7 +39,10 @@ BAR_WIDTH = 32
 
 
 def job_view(job: Snapshot, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
-    """`options` chose the cluster; the next command needs them, too. `cropped`: only what stands above may be seen."""
+    """Render a job's status. `options` is appended to the suggested command.
+
+    If the view may be `cropped` to the terminal's height, problems are shown above the pod list.
+    """
     parts: list[RenderableType] = [
         _headline(job, now),
         Text(_sentence(job.message), style="dim" if job.state in WELL else ""),
@@ -62,7 +65,7 @@ def job_list(jobs: Iterable[Snapshot], now: datetime) -> RenderableType:
 
 
 def job_line(job: Snapshot) -> str:
-    """For a pipe or a log: one line, printed when it changes."""
+    """Format a job's status as a single line for piped output."""
     facts = [f"step {_step(job)}"] if job.step or job.total_steps else []
     facts += [f"loss {job.loss}"] if job.loss else []
     facts += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
@@ -97,13 +100,16 @@ def _facts(job: Snapshot, now: datetime) -> Table:
     elif job.step:
         table.add_row("step", str(job.step))
     numbers = [f"loss {job.loss}"] if job.loss else []
-    numbers += [f"held out {job.eval_loss}"] if job.eval_loss else []
+    numbers += [f"eval loss {job.eval_loss}"] if job.eval_loss else []
     numbers += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
     if numbers:
         table.add_row("training", _dotted(numbers))
     if job.attempt and (job.state != "Pending" or job.step):
-        told = job.released and not job.scripted
-        start = f", from checkpoint {job.restored}" if job.restored else ", from step 0" if told else ""
+        start = ""
+        if job.restored:
+            start = f", from checkpoint {job.restored}"
+        elif job.released and not job.scripted:
+            start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
     if not job.watchdog and not job.over:
         table.add_row("watchdog", Text("off: the first failure fails the job", "yellow"))
@@ -113,7 +119,7 @@ def _facts(job: Snapshot, now: datetime) -> Table:
     if share := ettr(job.ettr, job.ettr_last_hour):
         table.add_row("ETTR", f"{share}{f', {job.lost_steps:,} steps lost' if job.lost_steps else ''}")
     for node in job.keeps_off:
-        table.add_row("keeps off", Text(node))
+        table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:
         checkpoints.append(_checkpoint(job.last_committed, "S3", now))
@@ -132,7 +138,7 @@ def _progress(job: Snapshot, total: int) -> Table:
         complete_style="red" if job.state == "Failed" else "green",
         finished_style="green",
     )
-    to_go = f"{duration(job.eta_seconds)} to go" if job.eta_seconds is not None and not job.over else ""
+    to_go = f"{duration(job.eta_seconds)} remaining" if job.eta_seconds is not None and not job.over else ""
     row = Table.grid(padding=(0, 2))
     row.add_row(_step(job), bar, f"{100 * job.step // total} %", Text(to_go, "dim"))
     return row
@@ -159,7 +165,7 @@ def _pods(job: Snapshot, now: datetime) -> Table:
         table.add_column(heading, justify=justify, overflow="fold")  # type: ignore[arg-type]
     table.add_column("RESTARTS", justify="right")
     table.add_column("AGE", justify="right")
-    # Of many pods those that are not simply running are worth their line.
+    # If the list is truncated, show the pods that are not running first.
     shown = sorted(job.pods, key=lambda pod: (pod.phase == "Running", pod.slot))[:MAX_PODS]
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
         age = duration((now - pod.created).total_seconds()) if pod.created else ""
@@ -172,10 +178,10 @@ def _pods(job: Snapshot, now: datetime) -> Table:
 
 
 def _advice(job: Snapshot, now: datetime, options: str) -> list[RenderableType]:
-    """What is wrong now, the last failure, and the command to type next: of the state, the warning or the failure."""
+    """Render the active warnings, the last failure and a suggested next command."""
     warnings = [warning for warning in job.warnings if warning.kind != job.reason and job.state != "Complete"]
     troubles, failure = _troubles(warnings, job.last_failure, job.over, now), job.last_failure
-    # A state whose command needs a place has it of the condition, or else the failure, of the same name: others were elsewhere.
+    # Take the command's node and rank from the condition or failure with the same reason. Others may concern other nodes.
     places = {failure.reason: (failure.node, failure.rank)} if failure else {}
     places |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
     step = find_remediation(job.reason, job.namespace, job.name, *places.get(job.reason, (None, None)))
@@ -188,7 +194,7 @@ def _advice(job: Snapshot, now: datetime, options: str) -> list[RenderableType]:
         parts.append(Text())
     if troubles.row_count:
         parts.append(troubles)
-    if step:  # never wrapped: it is there to be copied
+    if step:  # Do not wrap the command, so that it can be copied.
         parts.append(
             Text.assemble(
                 ("next".ljust(LABEL_WIDTH + 2), "dim"),
@@ -220,7 +226,7 @@ def _troubles(warnings: Iterable[Warned], failure: Failure | None, over: bool, n
 
 
 def duration(seconds: float) -> str:
-    """Two units at most: 42s, 3m 05s, 2h 10m, 3d 4h."""
+    """Format a duration with at most two units, such as 42s, 3m 05s, 2h 10m or 3d 4h."""
     total = max(int(seconds), 0)
     for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "m"), (60, "m", 1, "s")):
         if total >= size:

@@ -69,13 +69,15 @@ def answers(name: str, **status: Any) -> dict[str, tuple[int, Any]]:
 
 def run(monkeypatch: pytest.MonkeyPatch, api: Api, *words: str) -> Any:
     monkeypatch.setattr("ciuic_cli.client.kube.connect", lambda *_: Cluster(api, "x"))
-    monkeypatch.setattr(main, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("ciuic_cli.commands.status.POLL_SECONDS", 0.0)
     return CliRunner().invoke(main.app, words)
 
 
 def test_a_login_page_is_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     found = run(monkeypatch, Api({f"GET {TINY}": (200, b"<html>log in</html>")}), "status", "tiny")
-    assert str(found.exception).startswith("what answers at https://api:6443 is no API server, or wants a login")
+    assert str(found.exception).startswith(
+        "the server at https://api:6443 is not a Kubernetes API server or requires a login"
+    )
 
 
 def test_who_may_not_run_commands_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +90,7 @@ def test_who_may_not_run_commands_is_told_so(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(stream, "stream", refuse)
     with pytest.raises(Refused) as refusal:
         Cluster(client.ApiClient(client.Configuration()), "x").execute("tiny-0-0", ("true",), 1.0)
-    assert str(refusal.value) == "the API server does not run a command in pod tiny-0-0: you can not create pods/exec"
+    assert str(refusal.value) == "the API server refused to run a command in pod tiny-0-0: you can not create pods/exec"
 
 
 def test_status_of_one_and_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,25 +135,25 @@ def test_logs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_suspend_and_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     api = Api(answers("running") | {f"PATCH {TINY}": (200, {})})
     result = run(monkeypatch, api, "suspend", "tiny")
-    assert result.exit_code == 0 and result.stdout == "tiny stops gracefully and gives its nodes free\n"
+    assert result.exit_code == 0 and result.stdout == "Job tiny will stop gracefully and release its nodes.\n"
     _, _, parts = api.requests[-1]
     assert parts["body"]["spec"] == {"runPolicy": {"suspend": True}}
     assert parts["body"]["metadata"]["uid"] == load("running")["job"]["metadata"]["uid"]
     asked = len(api.requests)
-    assert run(monkeypatch, api, "resume", "tiny").stdout == "tiny is not suspended\n"
+    assert run(monkeypatch, api, "resume", "tiny").stdout == "Job tiny is not suspended.\n"
     assert [method for method, _, _ in api.requests[asked:]] == ["GET"]
 
 
 def test_what_is_over_can_not_be_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     result = run(monkeypatch, Api(answers("complete")), "suspend", "tiny")
     assert result.exit_code == 1
-    assert str(result.exception) == "tiny is over (Complete); there is nothing to suspend"
+    assert str(result.exception) == "tiny has finished (Complete); there is nothing to suspend"
 
 
 def test_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     api = Api(answers("running") | {f"PATCH {TINY}": (200, {})})
     result = run(monkeypatch, api, "restart", "tiny")
-    assert result.exit_code == 0 and result.stdout == "the ranks of tiny are restarted\n"
+    assert result.exit_code == 0 and result.stdout == "Restarting the ranks of tiny.\n"
     _, _, parts = api.requests[-1]
     assert "spec" not in parts["body"]
     assert parts["body"]["metadata"]["uid"] == load("running")["job"]["metadata"]["uid"]
@@ -161,11 +163,11 @@ def test_restart(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("status", "sentence"),
     [
-        ({"state": "Complete"}, "tiny is over (Complete); there is nothing to restart"),
+        ({"state": "Complete"}, "tiny has finished (Complete); there is nothing to restart"),
         ({"state": "Suspended"}, "tiny is suspended; `kubectl deepseek resume tiny -n x` starts it"),
         (
             {"state": "Pending", "reason": "Unschedulable", "ranksStarted": False},
-            "the ranks of tiny are about to start (Pending: Unschedulable); there is nothing to restart",
+            "the ranks of tiny have not started yet (Pending: Unschedulable); there is nothing to restart",
         ),
     ],
 )
@@ -191,25 +193,31 @@ def test_avoid_node(monkeypatch: pytest.MonkeyPatch) -> None:
         return text
 
     text = said("node1")
-    assert text.startswith("new pods of tiny keep off node1\n"), text
-    assert "tiny-0-0, tiny-1-1 stay there until the next restart; now:  kubectl deepseek restart tiny -n x" in text
-    assert said("node2") == "new pods of tiny keep off node2\n"
+    assert text.startswith("New pods of tiny will not run on node1.\n"), text
+    assert (
+        "tiny-0-0, tiny-1-1 will stay on the node until the next restart. To restart now:  kubectl deepseek restart tiny -n x"
+        in text
+    )
+    assert said("node2") == "New pods of tiny will not run on node2.\n"
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] == "node1,node2"
-    assert said("node2") == "tiny keeps off node2 already\n"
-    assert said("node1", "--undo") == "new pods of tiny may go to node1 again\n"
-    assert said("node1", "--undo") == "tiny does not keep off node1\n"
+    assert said("node2") == "Node node2 is already excluded for tiny.\n"
+    assert said("node1", "--undo") == "Removed the manual exclusion of node1 for tiny.\n"
+    assert said("node1", "--undo") == "Node node1 is not excluded for tiny.\n"
     assert str(run(monkeypatch, api, "avoid-node", "tiny", "Node 8").exception).startswith(
-        "'Node 8' is no name of a node"
+        "'Node 8' is not a valid node name"
     )
     assert str(run(monkeypatch, api, "avoid-node", "tiny", "node8").exception).startswith("there is no node node8; ")
     judged = {"node": "node2", "message": "a GPU was broken", "until": "2026-12-02T12:34:56Z"}
     job["status"]["excludedNodes"] = [judged]
-    stays = "--undo does not change the operator's own judgement: node2 until 2026-12-02 12:34:56 UTC: a GPU was broken"
-    assert said("node2", "--undo") == f"tiny is not asked to keep off node2 any more\n{stays}\n"
+    stays = "--undo does not remove the operator's automatic exclusion: node2 until 2026-12-02 12:34:56 UTC: a GPU was broken"
+    assert said("node2", "--undo") == f"Removed the manual exclusion of node2 for tiny.\n{stays}\n"
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] is None
     assert said("node2", "--undo") == f"{stays}\n"
     job["status"]["excludedNodes"] = [judged | {"required": False}]
-    assert said("node2", "--undo") == f"{stays}; no other node took the pod, so it is the last choice\n"
+    assert (
+        said("node2", "--undo")
+        == f"{stays}; no other node could run the pod, so this node is allowed as a last resort\n"
+    )
 
 
 @pytest.fixture
@@ -230,14 +238,14 @@ def test_chaos_hurts_the_pod_of_the_rank(monkeypatch: pytest.MonkeyPatch, hurt: 
 
     def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
         said.append((pod, command))
-        return (0, "process 42") if command[-2] == "gil" else (1, "rank 1 can not be hurt: it does not run here")
+        return (0, "process 42") if command[-2] == "gil" else (1, "it is not running in this pod")
 
     monkeypatch.setattr(Cluster, "execute", execute)
     result = run(monkeypatch, hurt, "chaos", "gil", "tiny", "--rank", "1")
-    assert result.stdout == "rank 1 (pod tiny-1-1, node node1): gil\n"
+    assert result.stdout == "Injected a fault into rank 1 (pod tiny-1-1, node node1): gil\n"
     assert said == [("tiny-1-1", ("python", "-m", "ciuic_trainer.chaos", "gil", "1"))]
     failed = run(monkeypatch, hurt, "chaos", "kill", "tiny", "--rank", "1")
-    assert str(failed.exception) == "rank 1 can not be hurt: it does not run here (rank 1 (pod tiny-1-1, node node1))"
+    assert str(failed.exception) == "it is not running in this pod (rank 1 (pod tiny-1-1, node node1))"
     assert run(monkeypatch, hurt, "chaos", "delete-pod", "tiny", "--rank", "1").exit_code == 0
     assert hurt.requests[-1][:2] == ("DELETE", f"{PODS}/tiny-1-1")
     assert run(monkeypatch, hurt, "chaos", "evict-pod", "tiny").exit_code == 0
@@ -249,12 +257,10 @@ def test_chaos_is_refused(monkeypatch: pytest.MonkeyPatch, hurt: Api) -> None:
         return str(run(monkeypatch, api, "chaos", "kill", "tiny", *words).exception)
 
     assert error(hurt, "--rank", "2") == "tiny has no rank 2; its ranks are 0 to 1"
-    assert error(Api(answers("running"))).startswith(
-        "pod tiny-0-0 was made by an installation that does not allow chaos"
-    )
-    assert error(Api(answers("complete"))) == "tiny is over (Complete); there is nothing to hurt"
+    assert error(Api(answers("running"))).startswith("pod tiny-0-0 was created with fault injection disabled")
+    assert error(Api(answers("complete"))) == "tiny has finished (Complete); cannot inject a fault"
     hurt.answers[f"GET {PODS}"][1]["items"].clear()
-    assert error(hurt).startswith("rank 0 of tiny has no living pod (Running: ")
+    assert error(hurt).startswith("rank 0 of tiny has no active pod (Running: ")
 
 
 def test_evidence_out_of_the_pods(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -270,12 +276,12 @@ def test_evidence_out_of_the_pods(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "execute", execute)
     monkeypatch.setattr("ciuic_cli.client.kube.wait", lambda asked, _: wait(asked, return_when=FIRST_COMPLETED))
     try:
-        result = run(monkeypatch, Api(answers("restarting")), "evidence", "tiny")
+        result = run(monkeypatch, Api(answers("restarting")), "diagnostics", "tiny")
     finally:
         end.set()
     assert result.exit_code == 0, result.exception
-    assert "1 pod told of 1 ranks: " in result.stdout and "boom" in result.stdout
-    assert result.stderr == "warning: 1 of 2 pods did not answer\n"
+    assert "Diagnostics of 1 rank from 1 pod: " in result.stdout and "boom" in result.stdout
+    assert result.stderr == "warning: 1 of 2 pods did not respond\n"
 
 
 def test_evidence_for_who_may_not_read_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,9 +292,12 @@ def test_evidence_for_who_may_not_read_the_store(monkeypatch: pytest.MonkeyPatch
     job = found[f"GET {TINY}"][1]
     job["status"]["lastFailure"]["diagnosticsURI"] = "s3://ckpt/x/tiny/evidence/a1.json"
     job["spec"]["checkpoint"]["secretName"] = "keys"
-    result = run(monkeypatch, Api(found), "evidence", "tiny")
+    result = run(monkeypatch, Api(found), "diagnostics", "tiny")
     assert result.exit_code == 0 and "boom" in result.stdout, result.exception
-    assert result.stderr == "warning: /api/v1/namespaces/x/secrets/keys not found; the pods are asked\n"
+    assert (
+        result.stderr
+        == "warning: /api/v1/namespaces/x/secrets/keys not found; reading the diagnostics from the pods instead\n"
+    )
 
 
 def test_evidence_of_a_standstill_that_is_not_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -303,10 +312,10 @@ def test_evidence_of_a_standstill_that_is_not_restarted(monkeypatch: pytest.Monk
     message = "no rank has moved for 700 s; the watchdog's mode for hangs is Notify, nothing is restarted"
     failed = load("restarting")["job"]["status"]["lastFailure"]
     stands = Api(answers("running", reason="Stalled", message=message, attempt=7, lastFailure=failed))
-    early = run(monkeypatch, stands, "evidence", "tiny")
-    assert str(early.exception).startswith("the pods have kept nothing of the standstill yet")
+    early = run(monkeypatch, stands, "diagnostics", "tiny")
+    assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
     kept = json.dumps({"number": 1, "slot": 0, "ranks": [{"rank": 0, "stacks": [[{"frames": ["reader.py:7 read"]}]]}]})
-    result = run(monkeypatch, stands, "evidence", "tiny")
+    result = run(monkeypatch, stands, "diagnostics", "tiny")
     assert f"Stalled, attempt 7: {message}" in " ".join(result.stdout.split()) and "reader.py:7 read" in result.stdout
 
 
@@ -316,15 +325,15 @@ def test_there_is_no_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Cluster, "execute", execute)
     for recording, name in (("restarting", "tiny"), ("crash-loop", "crashing")):
-        error = str(run(monkeypatch, Api(answers(recording)), "evidence", "tiny").exception)
-        assert error.startswith("no evidence is left of the failure at ")
-        assert error.endswith(f"; `kubectl deepseek logs {name} -n x --rank all` shows what ranks said")
+        error = str(run(monkeypatch, Api(answers(recording)), "diagnostics", "tiny").exception)
+        assert error.startswith("no diagnostics exist for the failure at ")
+        assert error.endswith(f"; `kubectl deepseek logs {name} -n x --rank all` shows the ranks' output")
 
     def refuse(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        raise Refused(f"the API server does not run a command in pod {pod}: Forbidden")
+        raise Refused(f"the API server refused to run a command in pod {pod}: Forbidden")
 
     monkeypatch.setattr(Cluster, "execute", refuse)
-    refused = run(monkeypatch, Api(answers("restarting")), "evidence", "tiny")
+    refused = run(monkeypatch, Api(answers("restarting")), "diagnostics", "tiny")
     assert str(refused.exception).endswith("Forbidden")
 
 
@@ -351,7 +360,7 @@ def test_a_job_that_is_over_is_not_changed(monkeypatch: pytest.MonkeyPatch, tmp_
     cause = {"field": "spec", "message": "Invalid value: nodes may change only while the job is suspended"}
     refusal = {"kind": "Status", "code": 422, "reason": "Invalid", "message": "no", "details": {"causes": [cause]}}
     for state, words in (
-        ("Complete", "tiny is over (Complete) and cannot be changed"),
+        ("Complete", "tiny has finished (Complete) and cannot be changed"),
         ("Running", "may change only"),
     ):
         api = Api({f"PATCH {TINY}": (422, refusal), f"GET {TINY}": (200, {"status": {"state": state}})})
@@ -378,15 +387,15 @@ def test_submit_into_another_namespace_than_the_file_says(monkeypatch: pytest.Mo
     )
     result = run(monkeypatch, Api({}), "submit", str(file), "-n", "x")
     assert isinstance(result.exception, CliError)
-    assert "the file says namespace y, the command line x; make them equal" in str(result.exception)
+    assert "the file sets namespace y, but --namespace is x; they must match" in str(result.exception)
 
 
 @pytest.mark.parametrize(
     ("given", "error", "sentence"),
     [
         ({f"GET {JOBS}": (200, {})}, NotFound, "there is no DeepSeekJob tiny in namespace x"),
-        ({}, NotFound, "this cluster does not know DeepSeekJobs; install the chart first: helm install"),
-        ({f"GET {TINY}": (0, None)}, Unreachable, "the API server at https://api:6443 does not answer"),
+        ({}, NotFound, "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"),
+        ({f"GET {TINY}": (0, None)}, Unreachable, "the API server at https://api:6443 is unreachable"),
         ({f"GET {TINY}": (503, {"message": "etcd is away"})}, Unreachable, "the API server failed: etcd is away"),
         ({f"GET {TINY}": (429, {"message": "slow down"})}, Unreachable, "the API server failed: slow down"),
         ({f"GET {TINY}": (401, {"message": "Unauthorized"})}, Refused, "does not accept your credentials; log in again"),

@@ -65,28 +65,26 @@ def test_equal_stacks_stand_in_one_and_the_odd_one_comes_first() -> None:
     assert found[0].frames == ("data/[b]/reader.py:7 read",)
     assert found[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
     text = shown(HUNG)
-    assert "2 pods told of 8 ranks: s3://b/runs/tiny/evidence/a2" in text
-    assert "rank 5  in the kernel, not to be interrupted, 5% of a processor\n    data/[b]/reader.py:7 read" in text
-    assert "rank 7  stopped by a signal, 7% of a processor\n    its stack could not be read: no Python" in text
-    assert "ranks 0-4, 6  asleep, 6% of a processor; last collective: all_reduce 26\n" in text
-    assert text.endswith("\n\nslot 0: load of the node 3.50\nslot 1: memory 1.5 GiB of 4.0 GiB")
+    assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/evidence/a2" in text
+    assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
+    assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
+    assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce 26\n" in text
+    assert text.endswith("\n\nslot 0: node load average 3.50\nslot 1: memory 1.5 GiB of 4.0 GiB")
     sick = {"slot": 3, "gpus": [{"gpu": 1, "xid": 95, "recovery": 1}, {"gpu": 2, "xid": 0, "recovery": 2}]}
-    assert "slot 3: GPU 1: XID 95, GPU 2: its driver wants somebody to reboot the node" in shown([sick])
+    assert "slot 3: GPU 1: XID 95, GPU 2: the driver's recommended action is to reboot the node" in shown([sick])
     used = [{"used_bytes": gib << 30, "total_bytes": 80 << 30, "busy_percent": 9 * gib} for gib in (3, 11)]
     assert "slot 3: its GPUs used 3.0-11.0 of 80.0 GiB and were 27-99% busy" in shown([{"slot": 3, "gpu_use": used}])
-    assert "slot 3: the driver of its GPUs did not answer" in shown(
-        [{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}]
-    )
+    assert "slot 3: the GPU driver did not respond" in shown([{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}])
     many = shown([{"slot": n, "ranks": [], "pod": {"/proc/loadavg": "1.0 "}} for n in range(20)])
     assert "slot 15: " in many and many.endswith("and 4 more pods")
 
 
 def test_pods_that_kept_nothing_of_a_standstill_are_named() -> None:
     stood = [slot | {"number": 1} for slot in HUNG]
-    assert "nothing is there" not in shown(stood)
-    assert "\nnothing is there of slot 2: its pod could not tell, " in shown(stood, nodes=3)
-    assert "\nnothing is there of slots 2-4: their pods could not tell, " in shown(stood, nodes=5)
-    assert "nothing is there" not in shown([slot | {"number": 0} for slot in HUNG], nodes=5), "only one rank ended"
+    assert "No diagnostics from" not in shown(stood)
+    assert "\nNo diagnostics from slot 2: collection or upload failed." in shown(stood, nodes=3)
+    assert "\nNo diagnostics from slots 2-4: collection or upload failed." in shown(stood, nodes=5)
+    assert "No diagnostics from" not in shown([slot | {"number": 0} for slot in HUNG], nodes=5), "only one rank ended"
 
 
 def test_a_worker_that_is_stuck_stands_out() -> None:
@@ -97,12 +95,12 @@ def test_a_worker_that_is_stuck_stands_out() -> None:
     found = [rank(0, WAITS, children=[idle, idle]), rank(1, WAITS, children=[worker(READS, "D"), idle])]
     found.append(rank(2, WAITS, children=[worker((), name="ninja")] * 2))
     text = shown([{"slot": 0, "ranks": found}])
-    assert "ranks 0-2  asleep, " in text
-    stuck = "1 process of rank 1  in the kernel, not to be interrupted\n    data/[b]/reader.py:7 read\n"
-    other = "2 processes of rank 2  asleep\n    its stack could not be read: ninja may be no Python\n"
-    assert text.endswith(f"{stuck}\n{other}\n3 processes of ranks 0-1  asleep\n    multiprocessing/queues.py:103 get")
+    assert "ranks 0-2  sleeping, " in text
+    stuck = "1 process of rank 1  in uninterruptible sleep\n    data/[b]/reader.py:7 read\n"
+    other = "2 processes of rank 2  sleeping\n    its stack could not be read: ninja may not be a Python process\n"
+    assert text.endswith(f"{stuck}\n{other}\n3 processes of ranks 0-1  sleeping\n    multiprocessing/queues.py:103 get")
     found = [one | {"children_left_out": 5} for one in found]
-    assert shown([{"slot": 0, "ranks": found}]) == f"{text}\n\n15 more processes of ranks were not looked at"
+    assert shown([{"slot": 0, "ranks": found}]) == f"{text}\n\n15 more child processes were not inspected."
 
 
 def test_what_a_dead_rank_said_last() -> None:
@@ -127,17 +125,17 @@ def test_what_was_kept_last_counts() -> None:
     assert [(one["slot"], one["number"]) for one in slots(stood)] == [(0, 10), (1, 10)]
     ended = {"slot-00001.json": json.dumps({"slot": 1, "number": 0}).encode()}
     assert [(one["slot"], one["number"]) for one in slots(stood | ended)] == [(1, 0)]
-    with pytest.raises(CliError, match=r"slot-00000\.json is not what an agent writes"):
+    with pytest.raises(CliError, match=r"slot-00000\.json is not a valid diagnostics file"):
         slots({"slot-00000.json": b"<html>"})
 
 
 @pytest.mark.parametrize(
     ("spec", "annotations", "why"),
     [
-        ({}, {}, "without checkpoint.path it is not kept in S3"),
-        ({"checkpoint": {"memory": {"everySteps": 5}}}, {}, "without checkpoint.path it is not kept in S3"),
-        ({"checkpoint": {"path": "s3://b/c"}}, {}, "S3 did not take it"),
-        ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "S3 did not take it"),
+        ({}, {}, "nothing was uploaded because checkpoint.path is not set"),
+        ({"checkpoint": {"memory": {"everySteps": 5}}}, {}, "nothing was uploaded because checkpoint.path is not set"),
+        ({"checkpoint": {"path": "s3://b/c"}}, {}, "the upload to S3 failed"),
+        ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "the upload to S3 failed"),
     ],
 )
 def test_why_there_is_none(spec: dict[str, Any], annotations: dict[str, str], why: str) -> None:
@@ -145,13 +143,13 @@ def test_why_there_is_none(spec: dict[str, Any], annotations: dict[str, str], wh
     job["spec"] |= spec
     job["metadata"]["annotations"] = annotations
     assert why_none(job, failures(job)[0]) == (
-        "no evidence is left of the failure at 2026-11-30T23:34:20Z: RankFailed leaves none, or the pods that kept it have"
-        f" ended, and {why}"
+        "no diagnostics exist for the failure at 2026-11-30T23:34:20Z: either RankFailed produces none, or the pods have"
+        f" terminated and {why}"
     )
 
 
 def test_nothing_has_failed() -> None:
-    with pytest.raises(CliError, match="nothing has failed in tiny"):
+    with pytest.raises(CliError, match="no failure has been recorded for tiny"):
         failures(load("running")["job"])
 
 

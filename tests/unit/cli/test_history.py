@@ -60,11 +60,11 @@ def test_failures_their_stages_and_the_totals() -> None:
     assert text == [
         "tiny  2 failures",
         "",
-        "#  WHEN (UTC)           REASON      CLASS       WHO            THEN                   LOST",
+        "#  WHEN (UTC)           REASON      CLASS       SOURCE         RECOVERY               LOST",
         "1  2026-11-30 23:34:42  RankKilled  software    rank 1, node1  from step 55 (memory)     1",
-        "2  2026-11-30 23:35:00  NodeLost    disruption  slot 0, node0  under way                 -",
+        "2  2026-11-30 23:35:00  NodeLost    disruption  slot 0, node0  in progress               -",
         "",
-        "seconds of each recovery",
+        "Recovery time by stage (seconds)",
         "#  DETECT  DECIDE  KILL  PODS  RESTORE  START  FIRST STEP  ALL",
         "1     0.5     0.0   1.0   0.0      0.2    4.0         2.0  7.8",
         "2     0.0     0.0   1.2     -        -      -           -    -",
@@ -77,9 +77,9 @@ def test_failures_their_stages_and_the_totals() -> None:
     ("entry", "status", "then"),
     [
         (RECOVERED | {"restored": None, "tier": "none"}, {}, "from step 0"),
-        (RECOVERED | {"recovered": False, "attempt": 2}, {}, "from step 55 (memory), under way"),
-        (RECOVERED | {"recovered": False, "attempt": 1}, {}, "from step 55 (memory), cut short"),
-        (RECOVERED | {"recovered": False, "attempt": 2}, {"state": "Failed"}, "from step 55 (memory), cut short"),
+        (RECOVERED | {"recovered": False, "attempt": 2}, {}, "from step 55 (memory), in progress"),
+        (RECOVERED | {"recovered": False, "attempt": 1}, {}, "from step 55 (memory), interrupted"),
+        (RECOVERED | {"recovered": False, "attempt": 2}, {"state": "Failed"}, "from step 55 (memory), interrupted"),
         (UNDER_WAY | {"attempt": 3}, {"state": "Failed"}, "not restarted"),
         (RECOVERED | {"stages": None}, {}, "-"),
     ],
@@ -98,14 +98,14 @@ def test_a_script_is_started_again_and_nobody_knows_its_steps() -> None:
     screen = console(width=120, color_system=None)
     with screen.capture() as capture:
         screen.print(history_view(job), crop=False)
-    assert "started again" in capture.get() and "steps lost" not in capture.get()
+    assert "script restarted" in capture.get() and "steps lost" not in capture.get()
 
 
 def test_restarts_that_were_mistaken_are_said() -> None:
     text = lines(
         failureHistory=[RECOVERED | {"falsePositive": True}], restarts={"total": 1, "software": 1, "falsePositive": 1}
     )
-    assert "software, mistaken" in text[3] and "1 mistaken" in text[-1]
+    assert "software, false positive" in text[3] and "1 false positive" in text[-1]
 
 
 def test_older_failures_are_said_to_be_missing() -> None:
@@ -123,7 +123,7 @@ def test_jobs_of_an_older_operator(name: str) -> None:
     with screen.capture() as capture:
         screen.print(history_view(job))
     text = capture.get()
-    assert ("nothing has failed" in text) == (not job["status"].get("failureHistory"))
+    assert ("no failures" in text) == (not job["status"].get("failureHistory"))
     assert totals(job["status"], scripted="command" in job["spec"]) in " ".join(text.split("\n"))
 
 

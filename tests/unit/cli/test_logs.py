@@ -79,9 +79,9 @@ def test_a_failure_without_a_rank_is_its_slot() -> None:
 @pytest.mark.parametrize(
     ("rank", "sentence"),
     [
-        ("4", "--rank is 4 but job tiny has 4 ranks; write 0 to 3, all or failed"),
-        ("first", "--rank is 'first'; write a number, all or failed"),
-        ("-1", "--rank is '-1'; write a number, all or failed"),
+        ("4", "--rank is 4 but job tiny has 4 ranks; use 0 to 3, all or failed"),
+        ("first", "--rank is 'first'; use a number, all or failed"),
+        ("-1", "--rank is '-1'; use a number, all or failed"),
     ],
 )
 def test_a_wrong_rank(rank: str, sentence: str) -> None:

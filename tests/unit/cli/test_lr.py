@@ -1,4 +1,4 @@
-"""`kubectl deepseek lr`: what it draws is what the trainer will do, and a file it can not draw gets a sentence."""
+"""`kubectl deepseek lr` plots the rates that the trainer uses and explains invalid input."""
 
 import os
 import re
@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 import yaml
-from PIL import Image, ImageColor
+from matplotlib.colors import to_rgba
+from matplotlib.image import imread
 from typer.testing import CliRunner
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
 from ciuic_cli.common.errors import CliError
-from ciuic_cli.views import lr_image, lr_terminal
+from ciuic_cli.views.lr_plot import render_image, render_terminal
 from ciuic_cli.views.lr_series import plan
 from tests.support import ROOT
 
@@ -60,30 +61,43 @@ def test_what_the_controller_can_make_of_it_is_drawn_too() -> None:
 def test_odd_lengths_can_be_drawn(steps: int, warmup: int) -> None:
     found = plan(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
     assert found.steps[0] == 1 and found.steps[-1] == steps
-    assert lr_terminal.terminal(found, 60, 10).plain and lr_image.svg(found) and lr_image.png(found)
+    assert render_terminal(found, 60, 10).plain and render_image(found, "svg") and render_image(found, "png")
 
 
 def test_the_terminal_shows_the_shape() -> None:
     """A schedule that only falls has its highest dots on the left and its lowest on the right."""
     chosen = training(warmupSteps=0, minRatio=0)
-    rows = lr_terminal.terminal(plan(chosen, points=100), columns=40, rows=8).plain.splitlines()[:8]
-    heights = [next(row for row in range(8) if rows[row].partition("│")[2][column] != " ") for column in range(40)]
+    lines = render_terminal(plan(chosen, points=100), columns=50, rows=12).plain.splitlines()
+    rows = [line[9:49] for line in lines[1:9]]  # Remove the frame and the tick labels.
+    heights = [next(row for row in range(8) if rows[row][column] != " ") for column in range(40)]
     assert heights == sorted(heights) and heights[0] == 0 and heights[-1] == 7
     assert heights[19] in (3, 4), "half way down half way through"
 
 
 def test_files_hold_every_series(tmp_path: Path) -> None:
     for name in ("lr.svg", "lr.png"):
-        result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE), "--draw", str(tmp_path / name)])
+        result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE), "--output", str(tmp_path / name)])
         assert result.exit_code == 0, result.output
-    with Image.open(tmp_path / "lr.png") as image:
-        colours = {colour for _, colour in image.getcolors(1 << 16) or ()}
-        assert image.size == (1440, 720) and ImageColor.getrgb(lr_image.COLOURS[0]) in colours
+    image = imread(tmp_path / "lr.png")
+    assert image.shape[:2] == (720, 1440) and (abs(image - to_rgba("tab:blue")) < 0.01).all(axis=2).any()
     root = xml.etree.ElementTree.parse(tmp_path / "lr.svg").getroot()
-    lines = root.iter("{http://www.w3.org/2000/svg}polyline")
-    (line,) = (line for line in lines if line.attrib["stroke"] != lr_image.GRID)
-    heights = [float(point.partition(",")[2]) for point in line.attrib["points"].split()]
-    assert len(heights) > 200 and min(heights) == pytest.approx(40) and heights[0] > heights[-1]
+    paths = root.iterfind(".//{*}path[@clip-path]")
+    (line,) = (path for path in paths if "stroke: #1f77b4" in path.attrib["style"])
+    distances_from_top = [float(y) for y in line.attrib["d"].split()[2::3]]
+    assert len(distances_from_top) > 20
+    assert distances_from_top[0] > distances_from_top[-1] > min(distances_from_top)
+
+
+def test_svg_is_reproducible_and_labels_every_series() -> None:
+    chart = plan(training(warmup="LayerWise", warmupSteps=40), points=100)
+    svg = render_image(chart, "svg")
+    assert svg == render_image(chart, "svg")
+    assert all(series.label.encode() in svg for series in chart.series)
+
+
+def test_plotting_libraries_are_not_imported_at_startup() -> None:
+    code = "import sys, ciuic_cli.__main__; assert not {'matplotlib', 'plotext'} & sys.modules.keys()"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_it_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,8 +107,8 @@ def test_it_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     rates = dict(re.findall(r"^ +([a-z -]+?)  step [\d,]+ +(\S+)$", result.output, re.M))
     assert rates == {
         "first step": "2.100e-07",
-        "end of the warm-up": "4.200e-04",
-        "half of the rest": "2.100e-04",
+        "end of warmup": "4.200e-04",
+        "middle of decay": "2.100e-04",
         "last step": "4.200e-05",
     }
     assert max(len(line) for line in result.output.splitlines()) <= 80
@@ -107,21 +121,21 @@ def test_a_file_comes_by_a_pipe_and_a_terminal_may_lack_characters() -> None:
         capture_output=True,
         env=os.environ | {"PYTHONIOENCODING": "cp1252"},
     )
-    assert drawn.returncode == 0 and b"end of the warm-up" in drawn.stdout, drawn.stderr
+    assert drawn.returncode == 0 and b"end of warmup" in drawn.stdout, drawn.stderr
 
 
 @pytest.mark.parametrize(
     ("trainings", "words", "sentence"),
     [
-        ([None], [], "holds no job with spec.training"),
+        ([None], [], "contains no job with spec.training"),
         (
             [{"steps": 5, "learningRate": {"schedul": "Cosine"}}],
             [],
             "spec.training.learningRate.schedul .* did you mean schedule",
         ),
         ([{"steps": 5, "learningRate": {"schedule": "cosine"}}], [], "spec.training.learningRate.schedule is 'cosine'"),
-        ([{"steps": 5}, {"steps": 6}], ["--draw", "x.svg"], "2 jobs and --draw names one file"),
-        ([{"steps": 5}], ["--draw", "x.jpg"], "let its name end with .png or .svg"),
+        ([{"steps": 5}, {"steps": 6}], ["--output", "x.svg"], "2 jobs, but --output saves only one plot"),
+        ([{"steps": 5}], ["--output", "x.jpg"], "the file name must end with .png or .svg"),
     ],
 )
 def test_what_can_not_be_drawn_is_said(

@@ -63,7 +63,11 @@ def test_values_are_what_kubectl_makes_of_them(written: str, value: object) -> N
 
 def test_what_auto_will_take_is_not_known() -> None:
     told = memory(changed(training={"steps": 1, "microBatchSize": "auto"}))
-    assert told is not None and told.startswith("at least ") and told.endswith(", and with auto takes what there is")
+    assert (
+        told is not None
+        and told.startswith("at least ")
+        and told.endswith("; settings that are auto will grow to use the available memory")
+    )
 
 
 def test_numbers_out_of_their_bounds() -> None:
@@ -86,8 +90,8 @@ def test_what_a_job_reads_is_applied_first() -> None:
     ("content", "sentence"),
     [
         ("a: 1\nb: [", "f line 2 is not valid YAML"),
-        ("- 1", "f holds a document that is no Kubernetes object"),
-        (text(SECRET), "f holds no DeepSeekJob; `kubectl apply -f f` applies other things"),
+        ("- 1", "f contains a document that is not a Kubernetes object"),
+        (text(SECRET), "f contains no DeepSeekJob; `kubectl apply -f f` applies other kinds"),
         (text(JOB, {**SECRET, "kind": "Pod"}), "apply the Pod with kubectl"),
         (text({**JOB, "apiVersion": "ciuic.io/v1"}), "apiVersion is 'ciuic.io/v1'; write ciuic.io/v1alpha1"),
         (text({**JOB, "metadata": {}}), "metadata.name of the DeepSeekJob is missing"),
@@ -98,18 +102,21 @@ def test_what_a_job_reads_is_applied_first() -> None:
         (text({**JOB, "spec": None}), "spec is missing"),
         (text(changed(nodes="many")), "f: spec.nodes is 'many': input should be a valid integer"),
         (text(changed(nodes=None)), "f: spec.nodes is missing; see docs/api.md"),
-        (text(changed(command="python x.py")), "f: spec.command is 'python x.py': it is a list; write [python, x.py]"),
+        (
+            text(changed(command="python x.py")),
+            "f: spec.command is 'python x.py': it must be a list; write [python, x.py]",
+        ),
         (text(changed(cache={"size": "500GB"})), "f: spec.cache.size is '500GB': write a quantity, for example 500G"),
-        (text(changed(cache={"size": 500})), "f: spec.cache.size is 500: write its unit too, for example 500Gi"),
-        (text(changed(memory={"shm": 64})), "f: spec.memory.shm is 64: write its unit too, for example 64Gi"),
+        (text(changed(cache={"size": 500})), "f: spec.cache.size is 500: add a unit, for example 500Gi"),
+        (text(changed(memory={"shm": 64})), "f: spec.memory.shm is 64: add a unit, for example 64Gi"),
         (
             text(changed(alerts=[{"receiver": "x", True: ["Failed"]}])),
             "spec.alerts[0] has a key that YAML reads as true",
         ),
         ("a: 1\nspec: {{ name }}", "f line 2 is not valid YAML: found unhashable key"),
         ("a: 1\nspec: {}\nspec: {}", "f line 3 is not valid YAML: spec is a duplicate key; merge the two entries"),
-        (text(changed(cache=True)), "f: spec.cache is True: it has fields of its own; see docs/api.md"),
-        (text(changed(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it is a text; write "5"'),
+        (text(changed(cache=True)), "f: spec.cache is True: it must be an object; see docs/api.md"),
+        (text(changed(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it must be a string; write "5"'),
         (text(changed(accelerator="tpu")), "spec.accelerator is 'tpu': input should be 'nvidia', 'ascend'"),
         (text(changed(training={})), "f: spec.training.steps is missing"),
         (
@@ -118,11 +125,11 @@ def test_what_a_job_reads_is_applied_first() -> None:
         ),
         (
             text({**JOB, "metadata": {"name": "tiny", "labels": {"ciuic.io/watchdog": True}}}),
-            'f: metadata.labels ciuic.io/watchdog is no text; put it in quotes: ciuic.io/watchdog: "true"',
+            'f: metadata.labels ciuic.io/watchdog must be a string; put it in quotes: ciuic.io/watchdog: "true"',
         ),
         (
             text({**JOB, "metadata": {"name": "tiny", "labels": ["ciuic.io/watchdog"]}}),
-            "f: metadata.labels of the DeepSeekJob is ['ciuic.io/watchdog']; write a key and a value, as a: b",
+            "f: metadata.labels of the DeepSeekJob is ['ciuic.io/watchdog']; it must be a map of key: value pairs",
         ),
     ],
 )
@@ -140,7 +147,7 @@ def test_all_mistakes_at_once() -> None:
         read(text(changed(training={"stepz": 10})), "f")
     assert [line.partition("f: spec.training.")[2] for line in str(refusal.value).splitlines()] == [
         "steps is missing; see docs/api.md",
-        "stepz is a field that this tool does not know; did you mean steps?",
+        "stepz is an unknown field; did you mean steps?",
     ]
 
 
@@ -149,14 +156,14 @@ def test_all_mistakes_at_once() -> None:
     [
         (
             {"training": {"steps": 1, "model": {"hidenSize": 8}}},
-            "spec.training.model.hidenSize is a field that this tool does not know; did you mean hiddenSize?",
+            "spec.training.model.hidenSize is an unknown field; did you mean hiddenSize?",
         ),
-        ({"node": 2}, "spec.node is a field that this tool does not know; did you mean nodes?"),
+        ({"node": 2}, "spec.node is an unknown field; did you mean nodes?"),
         (
             {"training": {"steps": 1, "model": {"hidden_size": 8}}},
-            "spec.training.model.hidden_size is a field that this tool does not know; did you mean hiddenSize?",
+            "spec.training.model.hidden_size is an unknown field; did you mean hiddenSize?",
         ),
-        ({"runPolicy": {"zzz": 1}}, "spec.runPolicy.zzz is a field that this tool does not know"),
+        ({"runPolicy": {"zzz": 1}}, "spec.runPolicy.zzz is an unknown field"),
     ],
 )
 def test_unknown_fields_are_warned_of(spec: dict[str, Any], warning: str) -> None:
@@ -216,10 +223,10 @@ def test_the_servers_refusals_in_plain_words(causes: list[tuple[str, str]], told
 def test_a_conflict_names_field_and_owner() -> None:
     causes = ((".spec.runPolicy.suspend", 'conflict with "kubectl-patch" using ciuic.io/v1alpha1'),)
     assert explain(Refused("Apply failed", causes, 409), JOB) == (
-        "spec.runPolicy.suspend was last set by kubectl-patch; use --force-conflicts to set it all the same"
+        "spec.runPolicy.suspend was last set by kubectl-patch; use --force-conflicts to overwrite it"
     )
 
 
 def test_forbidden() -> None:
     told = explain(Refused('deepseekjobs.ciuic.io "tiny" is forbidden: User "me" cannot patch', (), 403), JOB)
-    assert told.startswith("you may not do this: ")
+    assert told.startswith("permission denied: ")

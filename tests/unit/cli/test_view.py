@@ -22,8 +22,8 @@ def test_a_job_that_trains() -> None:
     lines = text.splitlines()
     assert lines[0].startswith("tiny  Running  Training  for ")
     assert lines[1] == "all 2 ranks train, attempt 1."
-    assert "43 of 120  ━" in text and "35 %  1m 14s to go" in text
-    assert "loss 4.8121  ·  held out 4.9003  ·  2,153 tokens/s" in text
+    assert "43 of 120  ━" in text and "35 %  1m 14s remaining" in text
+    assert "loss 4.8121  ·  eval loss 4.9003  ·  2,153 tokens/s" in text
     assert "attempt      1, from step 0" in text
     assert "next" not in text and "failure" not in text
 
@@ -42,7 +42,7 @@ def test_where_only_the_top_is_seen_advice_comes_first() -> None:
 def test_a_job_that_went_on_after_a_kill() -> None:
     text = shown(recorded("complete"), width=140)
     assert "Complete  Completed  took 1m 07s" in text
-    assert "120 of 120" in text and "100 %" in text and "to go" not in text
+    assert "120 of 120" in text and "100 %" in text and "remaining" not in text
     assert "attempt      2, from checkpoint 55.a1" in text
     assert "restarts     1 (1 after failures, 0 after disruptions)" in text
     assert "checkpoints  S3 120.a2, " in text
@@ -78,12 +78,15 @@ def test_nodes_that_pods_keep_off_are_shown_with_the_reason() -> None:
     failed = {"message": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
     body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
     text = shown(snapshot(body, []), width=160)
-    assert "keeps off    node7, as asked" in text
+    assert "excluded     node node7, on request" in text
     assert (
-        "keeps off    node8 until 2026-12-02 12:34:56 UTC: 2 failures in a row, RankKilled of attempt 2 the last"
+        "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 failures in a row, RankKilled of attempt 2 the last"
         in text
     )
-    assert "keeps off    node9" in text and "the last; no other node took the pod, so it is the last choice" in text
+    assert (
+        "excluded     node node9" in text
+        and "the last; no other node could run the pod, so this node is allowed as a last resort" in text
+    )
 
 
 def test_from_where_is_told_when_ranks_were_let_go() -> None:
@@ -164,7 +167,7 @@ def test_a_job_that_nobody_has_seen() -> None:
     body = load("running")["job"]
     del body["status"]
     text = shown(snapshot(body, []))
-    assert text.splitlines() == ["tiny  Pending", "the operator has not seen this job yet."]
+    assert text.splitlines() == ["tiny  Pending", "The operator has not processed this job yet."]
 
 
 def test_many_pods_show_those_that_do_not_run() -> None:

@@ -1,0 +1,128 @@
+"""The `suspend`, `resume`, `restart` and `avoid-node` subcommands."""
+
+from datetime import UTC, datetime
+from typing import Annotated
+
+import typer
+from rich.text import Text
+
+from ciuic_api.names import NODE_NAME
+from ciuic_api.status.job import State
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import (
+    avoided,
+    describe_excluded_nodes,
+    get_terminal_state,
+    snapshot,
+)
+from ciuic_cli.client.kube import Cluster
+from ciuic_cli.common.console import out, print_hint
+from ciuic_cli.common.errors import CliError, Refused
+
+from .options import Context, JobName, Kubeconfig, Namespace, format_options, print_watch_hint
+from .submit import explain
+
+
+def suspend_job(
+    name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
+    """Stop a job gracefully and release its nodes.
+
+    The built-in trainer writes a final checkpoint before it stops.
+    """
+    _set_suspended(kube.connect(kubeconfig, context, namespace), name, suspended=True)
+
+
+def resume_job(
+    name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
+    """Resume a suspended job from its newest checkpoint."""
+    _set_suspended(kube.connect(kubeconfig, context, namespace), name, suspended=False)
+
+
+def restart_job(
+    name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
+    """Restart all ranks in their pods from the newest checkpoint.
+
+    This does not count toward the restart limit and also works without the watchdog.
+    """
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.job(name)
+    summary = snapshot(job, [])
+    if summary.over:
+        raise CliError(f"{name} has finished ({summary.state}); there is nothing to restart")
+    if summary.state in (State.SUSPENDING, State.SUSPENDED):
+        raise CliError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
+    if not summary.released:
+        raise CliError(
+            f"the ranks of {name} have not started yet ({summary.state}: {summary.reason}); there is nothing to restart"
+        )
+    cluster.restart(job, datetime.now(UTC))
+    out.print(f"Restarting the ranks of {name}.")
+    print_watch_hint(cluster, name)
+
+
+def avoid_node(
+    name: JobName,
+    node: Annotated[str, typer.Argument(help="Name of the node.")],
+    undo: Annotated[bool, typer.Option("--undo", help="Allow pods on the node again.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Exclude a node from scheduling for a job's new pods.
+
+    Pods that already run on the node keep training and move at the next restart.
+    """
+    cluster = kube.connect(kubeconfig, context, namespace)
+    job = cluster.job(name)
+    summary = snapshot(job, cluster.pods(job))
+    if summary.over:
+        raise CliError(f"{name} has finished ({summary.state}); it will not create new pods")
+    if not NODE_NAME.fullmatch(node):
+        raise CliError(f"{node!r} is not a valid node name; `kubectl get nodes` lists the nodes")
+    if undo:
+        _allow_node(cluster, job, node)
+        return
+    nodes = avoided(job)
+    if node in nodes:
+        out.print(f"Node {node} is already excluded for {name}.")
+        return
+    if cluster.lacks_node(node):
+        raise CliError(f"there is no node {node}; `kubectl get nodes` lists the nodes")
+    cluster.avoid(job, [*nodes, node])
+    out.print(f"New pods of {name} will not run on {node}.")
+    if pods := ", ".join(pod.name for pod in summary.pods if pod.node == node):
+        print_hint(
+            f"{pods} will stay on the node until the next restart."
+            f" To restart now:  kubectl deepseek restart {name}{format_options(cluster)}"
+        )
+
+
+def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
+    """Remove the user's exclusion of a node, and report if the operator still excludes it."""
+    name, nodes = job["metadata"]["name"], avoided(job)
+    automatic = describe_excluded_nodes(job.get("status") or {}).get(node)
+    if node in nodes:
+        cluster.avoid(job, [other for other in nodes if other != node])
+        out.print(f"Removed the manual exclusion of {node} for {name}.")
+    elif not automatic:
+        out.print(f"Node {node} is not excluded for {name}.")
+    if automatic:
+        out.print(Text(f"--undo does not remove the operator's automatic exclusion: {automatic}"), soft_wrap=True)
+
+
+def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> None:
+    job = cluster.job(name)
+    if state := get_terminal_state(job):
+        raise CliError(f"{name} has finished ({state}); there is nothing to {'suspend' if suspended else 'resume'}")
+    if bool((job["spec"].get("runPolicy") or {}).get("suspend")) is suspended:
+        out.print(f"Job {name} is already suspended." if suspended else f"Job {name} is not suspended.")
+        return
+    try:
+        cluster.suspend(job, suspended)
+    except Refused as error:
+        raise CliError(explain(error, job)) from error
+    out.print(f"Job {name} will stop gracefully and release its nodes." if suspended else f"Resuming job {name}.")
+    print_watch_hint(cluster, name)

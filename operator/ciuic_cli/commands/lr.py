@@ -1,0 +1,42 @@
+"""The `lr` subcommand, which plots a learning rate schedule."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.text import Text
+
+from ciuic_cli.common.console import out
+from ciuic_cli.common.errors import CliError
+from ciuic_cli.views import lr_plot, lr_series
+
+from . import submit
+from .options import read_file
+
+PLOT_POINTS = 240
+PLOT_COLUMNS, PLOT_ROWS = 78, 20
+
+
+def plot_learning_rate(
+    file: Annotated[Path, typer.Argument(help="YAML file with one or more jobs, or - for standard input.")],
+    output: Annotated[Path | None, typer.Option(help="Also save the plot to this .png or .svg file.")] = None,
+) -> None:
+    """Plot the learning rate schedule of a job file. No cluster is needed."""
+    submission = submit.read(read_file(file), str(file))
+    if submission.warnings:
+        raise CliError(submission.warnings[0])
+    trainings = {job["metadata"]["name"]: submit.training(job) for job in submission.jobs}
+    charts = {name: lr_series.plan(training, PLOT_POINTS) for name, training in trainings.items() if training}
+    if not charts:
+        raise CliError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
+    if output is not None and len(charts) > 1:
+        raise CliError(f"{file} contains {len(charts)} jobs, but --output saves only one plot; use a file with one job")
+    if output is not None and output.suffix not in (".png", ".svg"):
+        raise CliError(f"--output is {output}; the file name must end with .png or .svg")
+    for name, chart in charts.items():
+        out.print(Text(f"{name}: {chart.title}", style="bold"))
+        out.print(lr_plot.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)
+        for landmark, step in chart.landmarks:
+            out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.at(step))}")
+        if output is not None:
+            output.write_bytes(lr_plot.render_image(chart, output.suffix.removeprefix(".")))

@@ -1,0 +1,52 @@
+"""Plots learning rate schedules. The plotting libraries are imported lazily to keep other subcommands fast."""
+
+import io
+import itertools
+
+from rich.text import Text
+
+from .lr_series import Plan
+
+TERMINAL_COLORS = (6, 5, 3, 2)
+"""The ANSI color codes of the plotted lines: cyan, magenta, yellow and green."""
+
+
+def render_terminal(chart: Plan, columns: int, rows: int) -> Text:
+    """Plot the learning rates in `columns` by `rows` characters, including the axes, with a legend below."""
+    import plotext
+
+    plotext.terminal.limit(False, False)
+    figure = plotext.figure
+    figure.clear()
+    figure.theme("colorless")
+    figure.plot_size(columns, rows)
+    last_step = max(2, chart.steps[-1])
+    steps = sorted({max(1, last_step * quarter // 4) for quarter in range(5)})
+    rates = [0, chart.top / 2, chart.top]
+    figure.ruler("x").lim(1, last_step).ticks(steps, [f"{step:,}" for step in steps])
+    figure.ruler("y").lim(0, chart.top).ticks(rates, [f"{rate:.2e}" for rate in rates])
+    figure.label("step", "x")
+    legend = Text()  # plotext's own legend would cover the warmup.
+    for series, color in zip(chart.series, itertools.cycle(TERMINAL_COLORS)):
+        marker = plotext.marker("braille", plotext.pixel(color))
+        figure.draw(figure.signal(list(chart.steps), list(series.values), marker=marker).lines())
+        legend.append("━━ ".rjust(12), f"color({color})").append(f"{series.label}\n")
+    return Text.assemble(Text.from_ansi(figure.build().string().rstrip("\n")), "\n", legend)
+
+
+def render_image(chart: Plan, image_format: str) -> bytes:
+    """Plot the learning rates as a `png` or `svg` image. The same input always gives the same bytes."""
+    import matplotlib.style
+    from matplotlib.figure import Figure
+
+    with matplotlib.style.context(["default", {"svg.hashsalt": "deepseekjob", "svg.fonttype": "none"}]):
+        figure = Figure(figsize=(9, 4.5), dpi=160, layout="constrained")
+        axes = figure.subplots()
+        for series in chart.series:
+            axes.plot(chart.steps, series.values, label=series.label)
+        axes.set(title=chart.title, xlabel="step", ylabel="learning rate", ylim=(0, None))
+        axes.grid(alpha=0.3)
+        axes.legend()
+        file = io.BytesIO()
+        figure.savefig(file, format=image_format, metadata={"Date": None, "Creator": None})
+    return file.getvalue()
