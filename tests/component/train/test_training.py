@@ -287,7 +287,7 @@ def test_damaged_or_incompatible_checkpoint_is_rejected(
     newest = clean[0].newest()
     with job(context, tmp_path, training(data)) as running:
         install_shards(running, newest, read_shards(clean[0], newest), altered)
-        refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
+        refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
         assert refused.wait() == (1, 1), refused.outputs()
     assert sentence in refused.output(0)
 
@@ -301,7 +301,7 @@ def test_only_the_rank_with_a_damaged_shard_reports_it(
     corrupt_moment(memoryview(payloads[1]))
     with job(context, tmp_path, training(data)) as running:
         install_shards(running, newest, payloads)
-        refused = running.start(2, restore=newest, contract=build_compatibility_key(clean[0].training))
+        refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
         receiver = messages.bind(refused.folder / "messages")
         assert refused.wait() == (PEER_FAILED_EXIT_CODE, 1), refused.outputs()
         reports = [report for report in receive_all(receiver) if isinstance(report, messages.RestoreFailed)]
