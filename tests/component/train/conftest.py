@@ -22,11 +22,11 @@ def context() -> ForkServerContext:
 @pytest.fixture(scope="session")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Tokenize the Python manual, which is half a megabyte of English text in every Python installation."""
-    folder = tmp_path_factory.mktemp("data")
-    text = folder / "manual.txt"
+    directory = tmp_path_factory.mktemp("data")
+    text = directory / "manual.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values()))
-    tokenize([text], folder / "tokens", Options(held_out_every=10, shard_tokens=50_000))
-    return folder / "tokens"
+    tokenize([text], directory / "tokens", Options(held_out_every=10, shard_tokens=50_000))
+    return directory / "tokens"
 
 
 @pytest.fixture

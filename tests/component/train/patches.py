@@ -64,7 +64,7 @@ def print_experts_held() -> None:
     after_build(inspect_engine)
 
 
-def compare_with_pretrained(folder: Path) -> None:
+def compare_with_pretrained(directory: Path) -> None:
     """Print SAME if the initial weights equal those that transformers loads from the directory, otherwise OTHER."""
 
     def inspect_engine(engine: Any) -> None:
@@ -72,7 +72,7 @@ def compare_with_pretrained(folder: Path) -> None:
         import torch
         from transformers import AutoModelForCausalLM
 
-        expected = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).state_dict()
+        expected = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32).state_dict()
         mismatched = []
         for name, parameter in engine.module.named_parameters():
             with deepspeed.zero.GatheredParameters([parameter]):

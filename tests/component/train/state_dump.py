@@ -19,7 +19,7 @@ OPAQUE = (types.ModuleType, type, logging.Logger)
 """These types are shared by the whole process and hold no training state."""
 
 
-def write_state(folder: Path, before_step: int) -> None:
+def write_state(directory: Path, before_step: int) -> None:
     """Patch a rank to write its trainer's state to a file just before the given step."""
     stepper: Any = importlib.import_module("ciuic_trainer.train.step").Stepper
     original = stepper.run_step
@@ -27,7 +27,7 @@ def write_state(folder: Path, before_step: int) -> None:
     def run_step(self: Any, *arguments: Any) -> Any:
         trainer = vars(sys._getframe(1).f_locals["self"])
         if trainer["state"].step + 1 == before_step:
-            (folder / f"state-{self.env.attempt}-{self.env.rank}").write_text(json.dumps(walk(dict(trainer))))
+            (directory / f"state-{self.env.attempt}-{self.env.rank}").write_text(json.dumps(walk(dict(trainer))))
         _advance_rngs()
         return original(self, *arguments)
 

@@ -28,15 +28,15 @@ ELEMENTS = 1 << 22
 class Rank:
     """Simulates a single-rank job whose state is one tensor filled with the step number."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         import torch
         import torch.distributed
 
         from ciuic_trainer.train.checkpoints.async_writer import SnapshotWriter
         from ciuic_trainer.train.checkpoints.state import Snapshot
 
-        torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
-        env = alone(folder)
+        torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
+        env = alone(directory)
         self.weights = torch.zeros(ELEMENTS)
         self.state = Snapshot({"weights": self.weights}, {})
         self.writer = SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print, nullcontext)
@@ -49,12 +49,12 @@ class Rank:
         self.writer.write(pending, number, self.state)
 
 
-def tier(folder: Path) -> MemoryTier:
-    return MemoryTier(folder / "memory", 0, 1)
+def tier(directory: Path) -> MemoryTier:
+    return MemoryTier(directory / "memory", 0, 1)
 
 
-def list_snapshot_steps(folder: Path) -> list[int]:
-    return [snapshot.checkpoint.step for snapshot in tier(folder).list_snapshots()]
+def list_snapshot_steps(directory: Path) -> list[int]:
+    return [snapshot.checkpoint.step for snapshot in tier(directory).list_snapshots()]
 
 
 def before_each_checksum(callback: Callable[[], object]) -> None:
@@ -69,19 +69,19 @@ def before_each_checksum(callback: Callable[[], object]) -> None:
     zlib.crc32 = crc32
 
 
-def train_during_commit(folder: Path) -> None:
-    rank, trained = Rank(folder), threading.Event()
+def train_during_commit(directory: Path) -> None:
+    rank, trained = Rank(directory), threading.Event()
 
     def wait_for_training() -> None:
         assert trained.wait(PATIENCE_SECONDS), "training waits for the checksum"
 
     before_each_checksum(wait_for_training)
     rank.step(1)
-    assert list_snapshot_steps(folder) == []
+    assert list_snapshot_steps(directory) == []
     rank.weights.fill_(7)
     trained.set()
     rank.step(2, final=True)
-    assert list_snapshot_steps(folder) == [2, 1], "a final write commits both snapshots before it returns"
+    assert list_snapshot_steps(directory) == [2, 1], "a final write commits both snapshots before it returns"
 
 
 def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_path: Path) -> None:
@@ -92,11 +92,11 @@ def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_
             assert set(memoryview(parse_shard(payload).data("weights")).cast("f")) == {float(step)}
 
 
-def fail_during_commit(folder: Path) -> None:
+def fail_during_commit(directory: Path) -> None:
     def fail() -> None:
         raise OSError("the memory is broken")
 
-    rank = Rank(folder)
+    rank = Rank(directory)
     before_each_checksum(fail)
     rank.step(1)
     with pytest.raises(OSError, match="the memory is broken"):
@@ -108,10 +108,10 @@ def test_commit_error_is_raised_at_the_next_snapshot(context: ForkServerContext,
     assert list_snapshot_steps(tmp_path) == []
 
 
-def exit_during_commit(folder: Path) -> None:
+def exit_during_commit(directory: Path) -> None:
     from ciuic_trainer.train.__main__ import exit_immediately
 
-    rank, exiting = Rank(folder), threading.Event()
+    rank, exiting = Rank(directory), threading.Event()
     atexit.register(exiting.set)
 
     def delay_past_exit() -> None:
@@ -123,8 +123,8 @@ def exit_during_commit(folder: Path) -> None:
     exit_immediately(0)
 
 
-def kill_during_commit(folder: Path) -> None:
-    rank = Rank(folder)
+def kill_during_commit(directory: Path) -> None:
+    rank = Rank(directory)
     rank.step(1, final=True)
     before_each_checksum(lambda: os.kill(os.getpid(), signal.SIGKILL))
     rank.step(2, final=True)

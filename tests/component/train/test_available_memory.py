@@ -17,7 +17,7 @@ TIER_BYTES = GIB // 2
 """The memory tier counts toward the container's limit, or toward physical memory if there is no limit."""
 
 
-def host_bytes(folder: Path, limit_bytes: int | None) -> int:
+def host_bytes(directory: Path, limit_bytes: int | None) -> int:
     """Return the host memory available to one of two ranks."""
     import torch
 
@@ -28,7 +28,7 @@ def host_bytes(folder: Path, limit_bytes: int | None) -> int:
         return cgroup_memory.MemoryStats(limit_bytes=limit_bytes)
 
     cgroup_memory.read_memory_stats = read_fake_stats  # type: ignore[assignment]
-    torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
+    torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
     env: Any = SimpleNamespace(memory_tier_bytes=TIER_BYTES, local_world_size=2)
     budget = measure_available_memory(Device(torch.device("cpu"), torch.cpu, "gloo"), env)
     assert budget.device is None

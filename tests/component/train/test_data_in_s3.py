@@ -39,12 +39,12 @@ def test_s3_and_local_data_give_the_same_losses(
     s3.start()
     try:
         for path in (str(tokens), "s3://checkpoints/tokens"):
-            folder = tmp_path / str(len(losses))
-            (folder / "data").mkdir(parents=True)
-            Prefetcher(s3.config(), disk).serve_directory(folder / "data")
+            directory = tmp_path / str(len(losses))
+            (directory / "data").mkdir(parents=True)
+            Prefetcher(s3.config(), disk).serve_directory(directory / "data")
             fields = training(data, steps=STEPS, microBatchSize=16) | {"data": {"path": path}}
-            with job(context, folder, fields) as running:
-                attempt = running.start(1, data_dir=folder / "data")
+            with job(context, directory, fields) as running:
+                attempt = running.start(1, data_dir=directory / "data")
                 assert attempt.wait() == (0, 0), attempt.outputs()
                 losses.append(attempt.losses() | attempt.evaluations())
     finally:

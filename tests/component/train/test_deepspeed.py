@@ -95,7 +95,7 @@ def read_engine_config(attempt: Attempt) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("block", "facts", "remark", "device"),
+    ("block", "facts", "warning", "device"),
     [
         pytest.param(
             FP8_BLOCK,
@@ -136,7 +136,7 @@ def test_configuration_trains_and_resumes_exactly(
     tmp_path: Path,
     block: dict[str, Any],
     facts: dict[str, Any],
-    remark: str,
+    warning: str,
     device: Callable[..., None],
 ) -> None:
     fields = training(data, deepspeed=block, **SHORT_RUN)
@@ -151,7 +151,7 @@ def test_configuration_trains_and_resumes_exactly(
     assert config == config | facts
     assert config["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
     assert (config["kept_gathered"] > 0) == (block is FP16_BLOCK)
-    assert [record["message"].startswith(remark) for record in attempt.records("warning")] == [True] * bool(remark)
+    assert [record["message"].startswith(warning) for record in attempt.records("warning")] == [True] * bool(warning)
     needed = estimate_memory(running.training.with_deepspeed_overrides(), 2, cpu=True)
     assert config["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()

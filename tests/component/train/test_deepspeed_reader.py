@@ -18,7 +18,7 @@ PARTITIONS = [1.0, 2.0, 3.0], [0.0, 4.0, 5.0]
 
 
 def write_checkpoint(
-    folder: Path, change: Callable[[dict[str, Any], dict[str, Any]], object] = lambda *_: None
+    directory: Path, change: Callable[[dict[str, Any], dict[str, Any]], object] = lambda *_: None
 ) -> Path:
     """Write a ZeRO stage 2 checkpoint. `change` can modify the model state and each rank's optimizer state."""
     for rank, values in enumerate(PARTITIONS):
@@ -39,9 +39,9 @@ def write_checkpoint(
             "param_alignment_paddings": [[1, 0]],
         }
         change(model, optimizer)
-        torch.save(model, folder / MODEL)
-        torch.save({"optimizer_state_dict": optimizer}, folder / OPTIMIZER.format(rank))
-    return folder
+        torch.save(model, directory / MODEL)
+        torch.save({"optimizer_state_dict": optimizer}, directory / OPTIMIZER.format(rank))
+    return directory
 
 
 def test_ranks_hold_their_part_of_each_parameter(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "error_text"),
     [
         (lambda model, _: model.update(param_shapes=None), "was saved without ZeRO; only stages 1, 2 and 3"),
         (
@@ -82,8 +82,8 @@ def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
     ],
     ids=["no ZeRO", "no step", "no Adam", "NVMe"],
 )
-def test_missing_state_is_reported(tmp_path: Path, change: Callable[..., object], sentence: str) -> None:
-    with pytest.raises(ExportError, match=sentence):
+def test_missing_state_is_reported(tmp_path: Path, change: Callable[..., object], error_text: str) -> None:
+    with pytest.raises(ExportError, match=error_text):
         DeepSpeedCheckpoint(write_checkpoint(tmp_path, change)).read_tensors(0)
 
 

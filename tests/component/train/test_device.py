@@ -31,16 +31,16 @@ def test_rendezvous_supports_ipv4_and_ipv6(context: ForkServerContext, tmp_path:
     assert call(context, join_single_rank_group, replace(alone(tmp_path), master_addr=address)) == 1
 
 
-def plugin_is_imported(folder: Path) -> bool:
+def plugin_is_imported(directory: Path) -> bool:
     """Open a device with a fake vendor plugin, and return whether the plugin was imported."""
     import sys
 
     from ciuic_trainer.train.base.device import open_device
 
-    (folder / "its_plugin.py").touch()
-    sys.path.append(str(folder))
+    (directory / "its_plugin.py").touch()
+    sys.path.append(str(directory))
     vendor = Vendor(resource=None, backend="gloo", device="cpu", interface_env=(), plugin="its_plugin")
-    open_device(replace(alone(folder), accelerator=serialize_vendor(vendor)), deterministic=False)
+    open_device(replace(alone(directory), accelerator=serialize_vendor(vendor)), deterministic=False)
     return "its_plugin" in sys.modules
 
 
@@ -118,8 +118,8 @@ def without_large_layers() -> tuple[str, tuple[str, ...]]:
 
 
 def test_fp8_without_large_layers_falls_back_with_a_warning(context: ForkServerContext) -> None:
-    remark = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
-    assert call(context, without_large_layers) == ("bfloat16", (remark,))
+    warning = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
+    assert call(context, without_large_layers) == ("bfloat16", (warning,))
 
 
 def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
@@ -141,5 +141,5 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
 
 
 def test_unsupported_fp16_falls_back_with_a_warning(context: ForkServerContext) -> None:
-    remark = "Using bf16 without loss scaling instead of fp16, which cpu does not support."
-    assert call(context, without_fp16) == ("bfloat16", False, (remark,))
+    warning = "Using bf16 without loss scaling instead of fp16, which cpu does not support."
+    assert call(context, without_fp16) == ("bfloat16", False, (warning,))

@@ -41,7 +41,7 @@ scrape_configs: [{{job_name: gpus, static_configs: [{{targets: ["127.0.0.1:{port
 
 class Exporter:
     def __init__(self, port: int) -> None:
-        self.plays = deque(RECORDED)
+        self.readings = deque(RECORDED)
         """Each scrape consumes one reading, and the last reading repeats."""
         exporter = self
 
@@ -59,7 +59,7 @@ class Exporter:
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def text(self) -> str:
-        utilization, free = self.plays.popleft() if len(self.plays) > 1 else self.plays[0]
+        utilization, free = self.readings.popleft() if len(self.readings) > 1 else self.readings[0]
         values = {"GPU_UTIL": utilization, "FB_FREE": free * 800, "FB_USED": (100 - free) * 800}
         lines = [f'DCGM_FI_DEV_{name}{{gpu="{gpu}"}} {value}' for name, value in values.items() for gpu in (0, 1)]
         return "\n".join(lines) + "\n"
@@ -98,12 +98,12 @@ async def test_accumulation_follows_prometheus(exporter: tuple[Exporter, str]) -
             state = update_accumulation(state, load)
         return state.factor == factor
 
-    while len(devices.plays) > 1:
+    while len(devices.readings) > 1:
         assert follows(1), "a short dip between runs is not idleness"
         await asyncio.sleep(0.05)
-    devices.plays = deque([IDLE])
+    devices.readings = deque([IDLE])
     await eventually("accumulation grows for idle GPUs", lambda: follows(4))
-    devices.plays = deque([FULL])
+    devices.readings = deque([FULL])
     await eventually("accumulation shrinks when memory is low", lambda: follows(1))
     assert all("gradient accumulation is unchanged: " in problem for problem in warnings), (
         "queries fail until Prometheus has data"

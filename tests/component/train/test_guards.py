@@ -43,11 +43,11 @@ EPOCHS = 2.5
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a small dataset, so that an epoch has about twenty steps."""
-    folder = tmp_path_factory.mktemp("few")
-    (folder / "text").write_text("\n".join(pydoc_data.topics.topics.values())[:50_000])
+    directory = tmp_path_factory.mktemp("few")
+    (directory / "text").write_text("\n".join(pydoc_data.topics.topics.values())[:50_000])
     options = Options(vocabulary=512, document_lines=8, held_out_every=10, shard_tokens=50_000)
-    tokenize([folder / "text"], folder / "tokens", options)
-    return folder / "tokens"
+    tokenize([directory / "text"], directory / "tokens", options)
+    return directory / "tokens"
 
 
 def training(data: Path, **changes: Any) -> dict[str, Any]:
@@ -98,8 +98,8 @@ def poisoned(
     samples = [order.sample(first + number) for number in range(MICRO_BATCH)]
     steps = int(EPOCHS * order.size / per_step)
     assert 30 < steps < 90, "two epochs and a half, and checkpoints after the first"
-    folder = tmp_path_factory.mktemp("p")
-    with job(context, folder, training(data, steps=steps), memory_every=steps - 8) as running:
+    directory = tmp_path_factory.mktemp("p")
+    with job(context, directory, training(data, steps=steps), memory_every=steps - 8) as running:
         running.patch = partial(poison_sample, data, samples[2])
         attempt = running.start(1)
         receiver = messages.bind(attempt.folder / "messages")

@@ -26,7 +26,7 @@ RUN = "runs/team/imported"
 MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
-def save_with_deepspeed(folder: Path) -> None:
+def save_with_deepspeed(directory: Path) -> None:
     """Patch a rank to write a native DeepSpeed checkpoint whenever the trainer saves."""
     from ciuic_trainer.train.checkpoints.manager import CheckpointManager
 
@@ -34,12 +34,12 @@ def save_with_deepspeed(folder: Path) -> None:
 
     def save(self: CheckpointManager, *arguments: object, **options: object) -> None:
         original(self, *arguments, **options)  # type: ignore[arg-type]
-        self._engine.wrapped.save_checkpoint(str(folder))
+        self._engine.wrapped.save_checkpoint(str(directory))
 
     CheckpointManager.save = save  # type: ignore[method-assign]
 
 
-def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
+def train_with_deepspeed(directory: Path, settings: dict[str, Any]) -> None:
     """Patch a rank to train and save a separate DeepSpeed engine instead of the trainer's checkpoint."""
     import deepspeed
     import torch
@@ -59,7 +59,7 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
             tokens = torch.randint(trainer_model.config.vocab_size, (1, 16))
             engine.backward(engine(input_ids=tokens, labels=tokens).loss)
             engine.step()
-        engine.save_checkpoint(str(folder))
+        engine.save_checkpoint(str(directory))
         optimizer = engine.optimizer
         if "round_robin_gradients" in settings["zero_optimization"]:  # DeepSpeed's lookup ignores this reordering.
             optimizer.bit16_groups = optimizer.round_robin_bit16_groups
@@ -71,18 +71,18 @@ def train_with_deepspeed(folder: Path, settings: dict[str, Any]) -> None:
             for name, p in model.named_parameters()
         }
         if os.environ["RANK"] == "0":
-            torch.save(full_tensors, folder / "whole.pt")
+            torch.save(full_tensors, directory / "whole.pt")
 
     CheckpointManager.save = train  # type: ignore[method-assign]
 
 
-def find_mismatches(folder: Path, shards: list[bytes]) -> list[str]:
+def find_mismatches(directory: Path, shards: list[bytes]) -> list[str]:
     """Return the tensors that differ between the shards and `whole.pt`. This must run in a process with torch."""
     import torch
 
     from ciuic_trainer.checkpointing.layout import iter_partitions
 
-    full_tensors = torch.load(folder / "whole.pt")
+    full_tensors = torch.load(directory / "whole.pt")
     ranks = [parse_shard(memoryview(shard)) for shard in shards]
     mismatches = []
     for partition in iter_partitions(ranks[0].state["layout"], len(ranks)):

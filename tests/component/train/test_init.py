@@ -53,7 +53,9 @@ def test_each_fault_is_found_by_all_ranks(context: ForkServerContext, data: Path
     for rank in (0, 1):
         errors = re.findall(r"^REFUSED initialization of (\S+) failed: (.*)$", attempt.output(rank), re.MULTILINE)
         assert [name for name, _ in errors] == [name for name, _, _ in FAULTS]
-        assert all(expected in sentence for (_, sentence), (_, _, expected) in zip(errors, FAULTS, strict=True)), errors
+        assert all(expected in error_text for (_, error_text), (_, _, expected) in zip(errors, FAULTS, strict=True)), (
+            errors
+        )
 
 
 def round_differently_on_rank_1() -> None:

@@ -57,7 +57,7 @@ def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path
     assert resumed.losses() == {step: loss for step, loss in losses.items() if step > MIDDLE}
 
 
-def save_pretrained(folder: Path, fields: dict[str, Any]) -> None:
+def save_pretrained(directory: Path, fields: dict[str, Any]) -> None:
     """Save a small model in Hugging Face format, using only transformers."""
     import torch
     from transformers import AutoModelForCausalLM
@@ -70,22 +70,22 @@ def save_pretrained(folder: Path, fields: dict[str, Any]) -> None:
         for router in find_biased_routers(model).values():
             torch.nn.init.normal_(router.e_score_correction_bias)
     with_head = fields is not MODELS["gpt2"]  # GPT-2 is published without its head.
-    (model if with_head else model.base_model).save_pretrained(folder, max_shard_size="200KB")
+    (model if with_head else model.base_model).save_pretrained(directory, max_shard_size="200KB")
 
 
-def inspect_weight_loading(folder: Path) -> None:
+def inspect_weight_loading(directory: Path) -> None:
     print_bytes_read()
-    compare_with_pretrained(folder)
+    compare_with_pretrained(directory)
 
 
 @pytest.mark.parametrize(
     ("storage", "model"),
     [
-        ("folder", {}),
+        ("directory", {}),
         ("S3", {}),
-        ("folder", MODELS["softmax"]),
-        ("folder", MODELS["llama"]),
-        ("folder", MODELS["gpt2"]),
+        ("directory", MODELS["softmax"]),
+        ("directory", MODELS["llama"]),
+        ("directory", MODELS["gpt2"]),
     ],
     ids=["DeepSeek-V3", "from S3", "DeepSeek-V2", "tied embeddings", "GPT-2"],
 )
@@ -93,17 +93,17 @@ def test_training_starts_from_pretrained_weights(
     context: ForkServerContext, data: Path, tmp_path: Path, s3: Gateway, storage: str, model: dict[str, Any]
 ) -> None:
     """Each rank must read only its own half of the weights."""
-    folder = s3.bucket_path / "models" / "tiny"
-    call(context, save_pretrained, folder, model)
-    sizes = [file.stat().st_size for file in folder.glob("*.safetensors")]
+    directory = s3.bucket_path / "models" / "tiny"
+    call(context, save_pretrained, directory, model)
+    sizes = [file.stat().st_size for file in directory.glob("*.safetensors")]
     assert len(sizes) > 1
     downloads = tmp_path / "brought"
     downloads.mkdir()
     Prefetcher(s3.config(), None).serve_directory(downloads)
-    path = str(folder) if storage == "folder" else "s3://checkpoints/models/tiny"
+    path = str(directory) if storage == "directory" else "s3://checkpoints/models/tiny"
     fields = training(data, model={**model, "pretrained": path}, **SHORT_RUN | {"steps": 1})
     with job(context, tmp_path, fields, memory_every=1) as running:
-        attempt = running.start(1, patch=partial(inspect_weight_loading, folder), data_dir=downloads)
+        attempt = running.start(1, patch=partial(inspect_weight_loading, directory), data_dir=downloads)
         assert attempt.wait() == (0, 0), attempt.outputs()
         assert "\nSAME\n" in attempt.output(0), attempt.outputs()
         for rank in (0, 1):
@@ -111,7 +111,7 @@ def test_training_starts_from_pretrained_weights(
             assert int(read) == pytest.approx(sum(sizes) / 2, rel=0.02)
         durations = ProgressReader(attempt.envs[0].progress_file).read_phase_durations()
         assert Phase.RESTORE in durations, "loading weights gets the restore timeout"
-        for file in folder.glob("*.safetensors"):
+        for file in directory.glob("*.safetensors"):
             file.unlink()
         resumed = running.start(2, restore=running.newest(), data_dir=downloads)
         assert resumed.wait() == (0, 0), f"a restored rank does not need the pretrained weights\n{resumed.outputs()}"

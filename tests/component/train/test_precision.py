@@ -103,9 +103,9 @@ def parse_printed(attempt: Attempt, word: str) -> list[Any]:
 
 
 def run_training(
-    context: ForkServerContext, folder: Path, fields: dict[str, Any], patch: Any = None, ranks: int = 2
+    context: ForkServerContext, directory: Path, fields: dict[str, Any], patch: Any = None, ranks: int = 2
 ) -> Attempt:
-    with job(context, folder, fields, world_size=ranks) as running:
+    with job(context, directory, fields, world_size=ranks) as running:
         attempt = running.start(1, patch=patch)
         assert attempt.wait() == (0,) * ranks, attempt.outputs()
     return attempt

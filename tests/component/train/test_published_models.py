@@ -27,15 +27,17 @@ def test_pretrained_model_starts_with_a_low_loss(
 ) -> None:
     """A randomly initialized model has a loss of 10.8."""
     files = ["config.json", "model.safetensors", "tokenizer.json"]
-    folder = Path(snapshot_download(name, allow_patterns=files))
+    directory = Path(snapshot_download(name, allow_patterns=files))
     (tmp_path / "text").write_text("\n".join(pydoc_data.topics.topics.values()))
-    tokenize([tmp_path / "text"], tmp_path / "tokens", Options(tokenizer=folder / "tokenizer.json", held_out_every=10))
-    published = json.loads((folder / "config.json").read_text())
+    tokenize(
+        [tmp_path / "text"], tmp_path / "tokens", Options(tokenizer=directory / "tokenizer.json", held_out_every=10)
+    )
+    published = json.loads((directory / "config.json").read_text())
     config = {"model_type": published["model_type"]} | {key: published.get(key) for key in SIZE_FIELDS} | as_published
     fields = {
         "steps": 2,
         "data": {"path": str(tmp_path / "tokens")},
-        "model": {"config": config, "parameters": parameters, "pretrained": str(folder)},
+        "model": {"config": config, "parameters": parameters, "pretrained": str(directory)},
         "sequenceLength": 256,
         "microBatchSize": 1,
         "gradientAccumulation": 1,

@@ -25,8 +25,8 @@ def collect_validation_errors() -> list[str]:
     from ciuic_trainer.train.base.errors import TrainerError
 
     errors = []
-    for place in (7, np.arange(3)):
-        cursor: Any = SimpleNamespace(state_dict=lambda place=place: {"place": place})
+    for position in (7, np.arange(3)):
+        cursor: Any = SimpleNamespace(state_dict=lambda position=position: {"position": position})
         try:
             _require_loadable([cursor])
             errors.append("")
@@ -79,12 +79,12 @@ def test_checkpointing_is_disabled_without_an_agent(context: ForkServerContext) 
     assert call(context, save_without_an_agent) == 0
 
 
-def save_without_a_group(folder: Path) -> int:
+def save_without_a_group(directory: Path) -> int:
     import torch
 
     from ciuic_trainer import checkpoint
 
-    os.environ |= alone(folder).to_environ()
+    os.environ |= alone(directory).to_environ()
     model = torch.nn.Linear(4, 4)
     completed = checkpoint.load(model)
     checkpoint.save(completed + 1, model, final=True)
@@ -95,16 +95,16 @@ def test_one_rank_needs_no_process_group(context: ForkServerContext, tmp_path: P
     assert call(context, save_without_a_group, tmp_path) == 0
 
 
-def collect_learning_rates(folder: Path) -> list[float]:
+def collect_learning_rates(directory: Path) -> list[float]:
     """Return the learning rate after a checkpoint, without and with a restart. Only the engine is passed to the API."""
     import deepspeed
     import torch
 
     from ciuic_trainer import checkpoint
 
-    env = alone(folder)
+    env = alone(directory)
     deepspeed.ops.__compatible_ops__ = {}  # Avoid compiling extensions.
-    torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=0, world_size=1)
+    torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", rank=0, world_size=1)
     warmup = {"warmup_min_lr": 0, "warmup_max_lr": 1.0, "warmup_num_steps": 100, "warmup_type": "linear"}
     settings = {
         "train_micro_batch_size_per_gpu": 1,

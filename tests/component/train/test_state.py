@@ -32,8 +32,8 @@ MAY_DIFFER = {
 """These attribute paths may differ. Each value explains why training does not depend on them."""
 
 
-def read_state(folder: Path, attempt: int, rank: int) -> dict[str, str]:
-    values: dict[str, str] = json.loads((folder / f"state-{attempt}-{rank}").read_text())
+def read_state(directory: Path, attempt: int, rank: int) -> dict[str, str]:
+    values: dict[str, str] = json.loads((directory / f"state-{attempt}-{rank}").read_text())
     return {path: value for path, value in values.items() if not re.match(rf"({'|'.join(MAY_DIFFER)})(\.|$)", path)}
 
 

@@ -53,10 +53,10 @@ def clean(
     context: ForkServerContext, data: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Job, Attempt]]:
     """Run an uninterrupted job as the baseline."""
-    folder = tmp_path_factory.mktemp("clean")
+    directory = tmp_path_factory.mktemp("clean")
     fields = training(data, trackers=["JsonLines", "TensorBoard"])
-    with job(context, folder, fields, memory_every=10, checkpoint_every=STEPS) as running:
-        attempt = running.start(1, log_dir=folder / "logs")
+    with job(context, directory, fields, memory_every=10, checkpoint_every=STEPS) as running:
+        attempt = running.start(1, log_dir=directory / "logs")
         assert attempt.wait() == (0, 0), attempt.outputs()
         yield running, attempt
 
@@ -260,7 +260,7 @@ def corrupt_moment(shard: memoryview) -> None:
 
 
 @pytest.mark.parametrize(
-    ("altered", "text", "sentence"),
+    ("altered", "text", "error_text"),
     [
         (
             corrupt_moment,
@@ -278,7 +278,7 @@ def test_damaged_or_incompatible_checkpoint_is_rejected(
     tmp_path: Path,
     altered: Callable[[memoryview], None] | None,
     text: str | None,
-    sentence: str,
+    error_text: str,
 ) -> None:
     if text is not None:
         data = tmp_path / "tokens"
@@ -289,7 +289,7 @@ def test_damaged_or_incompatible_checkpoint_is_rejected(
         install_shards(running, newest, read_shards(clean[0], newest), altered)
         refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
         assert refused.wait() == (1, 1), refused.outputs()
-    assert sentence in refused.output(0)
+    assert error_text in refused.output(0)
 
 
 def test_only_the_rank_with_a_damaged_shard_reports_it(

@@ -67,7 +67,7 @@ def test_integers_are_converted_for_float_fields(model_type: str, name: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("config", "sentence"),
+    ("config", "error_text"),
     [
         (
             {"model_type": "nothing"},
@@ -81,9 +81,9 @@ def test_integers_are_converted_for_float_fields(model_type: str, name: str) -> 
         ),
     ],
 )
-def test_invalid_config_is_rejected(config: dict[str, object], sentence: str) -> None:
+def test_invalid_config_is_rejected(config: dict[str, object], error_text: str) -> None:
     fields = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, **config}
-    with pytest.raises(ConfigurationError, match=sentence):
+    with pytest.raises(ConfigurationError, match=error_text):
         build_transformers_config(Model.model_validate({"config": fields, "parameters": 9}), 64)
 
 
@@ -95,11 +95,11 @@ def test_a_model_without_positions_takes_samples_of_any_length() -> None:
 
 def test_no_model_has_a_batch_norm_that_would_differ_between_ranks() -> None:
     """A BatchNorm would need conversion to SyncBatchNorm. Only vision components have one, and they are not built."""
-    folder = Path(models.__file__).parent
+    directory = Path(models.__file__).parent
     candidates = [
         model_type
         for model_type in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-        for file in (folder / model_type_to_module_name(model_type)).glob("modeling_*.py")
+        for file in (directory / model_type_to_module_name(model_type)).glob("modeling_*.py")
         if "BatchNorm" in file.read_text()
     ]
     assert candidates, "the search must find the model sources"

@@ -55,14 +55,14 @@ class Run:
     s3: Gateway
     context: ForkServerContext
     data: Path
-    folder: Path
+    directory: Path
     attempts: int = 0
     lineage: list[ciuic_api.wire.lineage.Attempt] = field(default_factory=list)
 
     def job(self, world_size: int) -> Any:
         """Create a job with empty memory tiers, as in new pods."""
-        folder = self.folder / f"job-{self.attempts}"
-        return job(self.context, folder, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
+        directory = self.directory / f"job-{self.attempts}"
+        return job(self.context, directory, training(self.data, world_size), world_size=world_size, memory_every=EVERY)
 
     def store(self, world_size: int) -> CheckpointRepository:
         return CheckpointRepository(

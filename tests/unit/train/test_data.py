@@ -37,34 +37,34 @@ OPTIONS = Options(vocabulary=300, document_lines=8, held_out_every=10, shard_tok
 LINES = [f"{n} and {n + 1} make {2 * n + 1}, which nobody doubts; {n} times {n} is {n * n}.\n" for n in range(2000)]
 
 
-def make_dataset(folder: Path, text: str = "".join(LINES)) -> Manifest:
-    source = folder.with_suffix(".txt")
+def make_dataset(directory: Path, text: str = "".join(LINES)) -> Manifest:
+    source = directory.with_suffix(".txt")
     source.write_text(text)
-    return tokenize([source], folder, OPTIONS)
+    return tokenize([source], directory, OPTIONS)
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("data") / "tokens"
     make_dataset(path)
     return path
 
 
-def test_tokenization_is_deterministic(folder: Path, tmp_path: Path) -> None:
+def test_tokenization_is_deterministic(directory: Path, tmp_path: Path) -> None:
     make_dataset(tmp_path / "again")
-    names = sorted(path.name for path in folder.iterdir())
+    names = sorted(path.name for path in directory.iterdir())
     assert names == sorted(path.name for path in (tmp_path / "again").iterdir()) and len(names) > 4
     for name in names:
-        assert (folder / name).read_bytes() == (tmp_path / "again" / name).read_bytes(), name
+        assert (directory / name).read_bytes() == (tmp_path / "again" / name).read_bytes(), name
 
 
-def test_shards_decode_to_the_original_text(folder: Path) -> None:
+def test_shards_decode_to_the_original_text(directory: Path) -> None:
     """Every tenth document is held out, and each document is followed by an end token."""
-    manifest = read_manifest(folder)
-    tokenizer = Tokenizer.from_file(str(folder / TOKENIZER))
+    manifest = read_manifest(directory)
+    tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
     documents = ["".join(LINES[start : start + 8]) for start in range(0, len(LINES), 8)]
     for split in Split:
-        shards = [np.fromfile(folder / shard.file, "<u4") for shard in manifest.shards if shard.split == split]
+        shards = [np.fromfile(directory / shard.file, "<u4") for shard in manifest.shards if shard.split == split]
         tokens = np.concatenate(shards)
         assert tokens.max() < manifest.vocabulary_size == 300
         texts = [
@@ -73,9 +73,9 @@ def test_shards_decode_to_the_original_text(folder: Path) -> None:
         assert texts == [text for n, text in enumerate(documents) if (n % 10 == 9) == (split == Split.HELD_OUT)]
 
 
-def test_evicted_shard_is_awaited_again(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_shard_is_awaited_again(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent can evict a shard between the existence check and the mapping."""
-    for file in folder.iterdir():
+    for file in directory.iterdir():
         (tmp_path / f"0-{file.name}").symlink_to(file)
     map_shard, pending_errors = sources._map_shard, [FileNotFoundError()]
 
@@ -90,10 +90,10 @@ def test_evicted_shard_is_awaited_again(folder: Path, tmp_path: Path, monkeypatc
     assert len(files.tokens(shard)) == shard.tokens and not pending_errors
 
 
-def test_samples_follow_each_other_within_a_shard(folder: Path) -> None:
-    manifest = read_manifest(folder)
-    samples = TokenSplit([LocalFiles(folder)], Split.TRAIN, LENGTH)
-    shards = [np.fromfile(folder / shard.file, "<u4") for shard in manifest.shards if shard.split == Split.TRAIN]
+def test_samples_follow_each_other_within_a_shard(directory: Path) -> None:
+    manifest = read_manifest(directory)
+    samples = TokenSplit([LocalFiles(directory)], Split.TRAIN, LENGTH)
+    shards = [np.fromfile(directory / shard.file, "<u4") for shard in manifest.shards if shard.split == Split.TRAIN]
     assert len(shards) > 2, "the samples must span several shards"
     expected = [shard[n * LENGTH : (n + 1) * LENGTH + 1] for shard in shards for n in range((len(shard) - 1) // LENGTH)]
     assert len(samples) == len(expected)
@@ -120,8 +120,8 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 3, 4])
-def test_the_order_does_not_depend_on_the_world_size(folder: Path, world_size: int) -> None:
-    samples = TokenSplit([LocalFiles(folder)], Split.TRAIN, LENGTH)
+def test_the_order_does_not_depend_on_the_world_size(directory: Path, world_size: int) -> None:
+    samples = TokenSplit([LocalFiles(directory)], Split.TRAIN, LENGTH)
     order = build_sample_order(samples.sizes, 1, Mixture())
     rows = [read_batch(samples, order, 12 // world_size * rank, 12 // world_size) for rank in range(world_size)]
     assert np.concatenate(rows).tolist() == read_batch(samples, order, 0, 12).tolist()
@@ -189,7 +189,7 @@ def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
         assert len(files.expected) <= 2 * WINDOW_SHARDS + 4
 
 
-def test_shard_reads_are_reported_as_the_data_phase(folder: Path, tmp_path: Path) -> None:
+def test_shard_reads_are_reported_as_the_data_phase(directory: Path, tmp_path: Path) -> None:
     """Any read can block on slow network storage, which must not look like a hung step."""
     progress.create(tmp_path / "record")
     writer = ProgressWriter(tmp_path / "record", attempt=1)
@@ -200,7 +200,7 @@ def test_shard_reads_are_reported_as_the_data_phase(folder: Path, tmp_path: Path
             seen.append(writer.current.phase)
             return super().tokens(shard)
 
-    samples = TokenSplit([Shared(folder)], Split.TRAIN, LENGTH, progress=writer)
+    samples = TokenSplit([Shared(directory)], Split.TRAIN, LENGTH, progress=writer)
     order = build_sample_order(samples.sizes, 1, Mixture())
     for phase in (Phase.STEP, Phase.EVAL):
         writer.enter(phase)
@@ -208,31 +208,31 @@ def test_shard_reads_are_reported_as_the_data_phase(folder: Path, tmp_path: Path
         assert set(seen) == {Phase.DATA} and writer.current.phase is phase
 
 
-def test_digest_depends_on_the_text(folder: Path, tmp_path: Path) -> None:
-    assert make_dataset(tmp_path / "other", "".join(LINES) + "and more\n").digest() != read_manifest(folder).digest()
+def test_digest_depends_on_the_text(directory: Path, tmp_path: Path) -> None:
+    assert make_dataset(tmp_path / "other", "".join(LINES) + "and more\n").digest() != read_manifest(directory).digest()
 
 
 def test_modified_shards_are_rejected(tmp_path: Path) -> None:
     """A changed byte is detected on first read, and a wrong size at startup."""
-    folder = tmp_path / "tokens"
-    first, second, *_ = make_dataset(folder).shards
-    path = folder / first.file
+    directory = tmp_path / "tokens"
+    first, second, *_ = make_dataset(directory).shards
+    path = directory / first.file
     path.write_bytes(b"\x01" + path.read_bytes()[1:])
-    files = LocalFiles(folder)
+    files = LocalFiles(directory)
     assert len(files.tokens(second)) == second.tokens
     with pytest.raises(ConfigurationError, match=rf"{first.file} does not match its manifest \(checksum"):
         files.tokens(first)
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(ConfigurationError, match=rf"{first.file} does not match its manifest \(\d+ bytes"):
-        LocalFiles(folder)
+        LocalFiles(directory)
 
 
-def test_missing_data_is_reported(folder: Path, tmp_path: Path) -> None:
+def test_missing_data_is_reported(directory: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"training.data.path: .*manifest.json cannot be read"):
         read_manifest(tmp_path)
     with pytest.raises(ConfigurationError, match="lower sequenceLength or add more text, or turn evaluation off"):
-        TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000)
-    assert TokenSplit([LocalFiles(folder)], Split.HELD_OUT, 1_000_000, required=False).sizes == ((),)
+        TokenSplit([LocalFiles(directory)], Split.HELD_OUT, 1_000_000)
+    assert TokenSplit([LocalFiles(directory)], Split.HELD_OUT, 1_000_000, required=False).sizes == ((),)
     (tmp_path / MANIFEST).write_text("{}")
     with pytest.raises(ConfigurationError, match="is not a token manifest"):
         read_manifest(tmp_path)

@@ -16,12 +16,12 @@ from tests.support.deepspeed_configs import FP8_BLOCK, FP16_BLOCK
 ENV: Any = RankEnv.__new__(RankEnv)
 
 
-def read(folder: Path, text: str | None) -> Training:
-    (folder / "training.json").write_text('{"steps": 5, "deepspeedConfigMap": {"name": "mine"}}')
-    file = folder / "ds_config.json"
+def read(directory: Path, text: str | None) -> Training:
+    (directory / "training.json").write_text('{"steps": 5, "deepspeedConfigMap": {"name": "mine"}}')
+    file = directory / "ds_config.json"
     if text is not None:
         file.write_text(text)
-    return read_training(ENV, [str(folder / "training.json")], file)
+    return read_training(ENV, [str(directory / "training.json")], file)
 
 
 def test_config_map_is_applied_like_inline_configuration(tmp_path: Path) -> None:
@@ -31,7 +31,7 @@ def test_config_map_is_applied_like_inline_configuration(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "error_text"),
     [
         (None, "ds_config.json of ConfigMap mine is not a valid DeepSpeed configuration: "),
         ("{", "ds_config.json of ConfigMap mine is not a valid DeepSpeed configuration: Invalid JSON"),
@@ -58,7 +58,7 @@ def test_config_map_is_applied_like_inline_configuration(tmp_path: Path) -> None
         ('{"fp16": {"enabled": true}, "bf16": {"enabled": true}}', "must not both be true"),
     ],
 )
-def test_invalid_configuration_is_reported(tmp_path: Path, text: str | None, sentence: str) -> None:
+def test_invalid_configuration_is_reported(tmp_path: Path, text: str | None, error_text: str) -> None:
     with pytest.raises(ConfigurationError) as raised:
         read(tmp_path, text)
-    assert sentence in str(raised.value)
+    assert error_text in str(raised.value)

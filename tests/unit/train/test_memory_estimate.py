@@ -83,9 +83,9 @@ def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> No
 
 def test_error_suggests_settings_that_fit() -> None:
     assert find_memory_error(training(), 64, make_budget(80)) is None
-    sentence = find_memory_error(training(), 8, make_budget(40)) or ""
-    assert "but each rank has only 40.00 GiB of device memory; it would fit with " in sentence
-    assert "offload_optimizer: {device: cpu}" in sentence and " or 32 ranks instead of 8" in sentence
+    error_text = find_memory_error(training(), 8, make_budget(40)) or ""
+    assert "but each rank has only 40.00 GiB of device memory; it would fit with " in error_text
+    assert "offload_optimizer: {device: cpu}" in error_text and " or 32 ranks instead of 8" in error_text
     assert "more ranks with more memory" in (find_memory_error(training(), 2, make_budget(1)) or "")
 
 
@@ -93,10 +93,11 @@ def test_offloaded_state_must_fit_in_host_memory() -> None:
     """15.7 billion parameters on 8 ranks: 36.6 GiB of each rank are offloaded."""
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
     assert find_memory_error(offloads, 8, make_budget(40, host=37)) is None
-    sentence = find_memory_error(offloads, 8, make_budget(40, host=36)) or ""
-    assert "; on the host 36.57 GiB, but each rank has only 36.00 GiB of host memory; it would fit with " in sentence
+    error_text = find_memory_error(offloads, 8, make_budget(40, host=36)) or ""
+    assert "; on the host 36.57 GiB, but each rank has only 36.00 GiB of host memory; it would fit with " in error_text
     assert (
-        "offload_optimizer: {device: nvme, nvme_path: /cache}" in sentence and " or 16 ranks instead of 8" in sentence
+        "offload_optimizer: {device: nvme, nvme_path: /cache}" in error_text
+        and " or 16 ranks instead of 8" in error_text
     )
     assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, make_budget(80, host=36)) or "")
     both = find_memory_error(offloads, 8, make_budget(20, host=36)) or ""
@@ -111,8 +112,10 @@ def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
 def test_cpu_training_uses_only_host_memory() -> None:
     whole = estimate_memory(training(), 8, cpu=True)
     assert find_memory_error(training(), 8, MemoryBudget(host=whole.device)) is None
-    sentence = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
-    assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", sentence), sentence
+    error_text = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
+    assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", error_text), (
+        error_text
+    )
     assert "but each rank has only 1.00 GiB; choose a smaller" in (
         find_memory_error(training(), 8, MemoryBudget(host=GIB)) or ""
     )
@@ -123,8 +126,8 @@ def test_cpu_training_uses_only_host_memory() -> None:
 
 
 def test_error_suggests_a_shorter_sequence_length() -> None:
-    sentence = find_memory_error(training(sequenceLength=131072), 64, make_budget(40)) or ""
-    assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in sentence
+    error_text = find_memory_error(training(sequenceLength=131072), 64, make_budget(40)) or ""
+    assert "it would fit with a microBatchSize of 1 and a sequenceLength of 16384" in error_text
 
 
 @pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (36, 1), (40, 2), (80, 6), (141, 12), (288, 24)])
@@ -161,8 +164,8 @@ def test_auto_sequence_length_is_the_longest_that_fits(
 
 
 def test_large_moe_models_need_expert_parallelism() -> None:
-    sentence = find_model_size_error(training(model={"preset": "DeepSeek-V3"}), 512) or ""
-    assert sentence.startswith(
+    error_text = find_model_size_error(training(model={"preset": "DeepSeek-V3"}), 512) or ""
+    assert error_text.startswith(
         "training.model has 671 billion parameters: above 30 billion, it needs expert parallelism"
     )
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None

@@ -23,9 +23,9 @@ def lines_file(path: Path, field: str = "text") -> Path:
     return path
 
 
-def decoded(folder: Path, manifest: Manifest, split: Split) -> list[str]:
-    tokenizer = Tokenizer.from_file(str(folder / TOKENIZER))
-    tokens = np.concatenate([np.fromfile(folder / s.file, "<u4") for s in manifest.shards if s.split is split])
+def decoded(directory: Path, manifest: Manifest, split: Split) -> list[str]:
+    tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
+    tokens = np.concatenate([np.fromfile(directory / s.file, "<u4") for s in manifest.shards if s.split is split])
     ends = np.flatnonzero(tokens == manifest.end_token) + 1
     return [tokenizer.decode(part[:-1].tolist()) for part in np.split(tokens, ends)[:-1]]
 
@@ -109,7 +109,7 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "sentence"),
+    ("name", "content", "error_text"),
     [
         ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text'; name the one that holds"),
         ("a.jsonl", '{"text": 7}', "a.jsonl line 1: 'text' is no text but int"),
@@ -121,12 +121,12 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("nowhere.txt", None, "nowhere.txt cannot be read: No such file or directory"),
     ],
 )
-def test_invalid_input_is_reported(tmp_path: Path, name: str, content: str | bytes | None, sentence: str) -> None:
+def test_invalid_input_is_reported(tmp_path: Path, name: str, content: str | bytes | None, error_text: str) -> None:
     if content is not None:
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(ConfigurationError) as raised:
         tokenize([tmp_path / name], tmp_path / "out", OPTIONS)
-    assert sentence in str(raised.value)
+    assert error_text in str(raised.value)
     assert not (tmp_path / "out" / MANIFEST).exists()
 
 
