@@ -1,4 +1,4 @@
-"""What `history` shows, rendered without colour."""
+"""The output of `kubectl deepseek history`, rendered without color."""
 
 import copy
 from typing import Any
@@ -9,7 +9,7 @@ from ciuic_api.status.job import RECENT_FAILURES
 from ciuic_cli.common.console import console
 from ciuic_cli.views.history import ettr, history_view, totals
 from tests.unit.cli.recordings import NAMES, load, recorded, update_status
-from tests.unit.cli.test_view import shown
+from tests.unit.cli.test_status import render
 
 STAGES = {"detect": 500, "decide": 0, "kill": 1040, "pods": 0, "restore": 250, "start": 4000, "firstStep": 2000}
 RECOVERED = {
@@ -29,7 +29,7 @@ RECOVERED = {
     "stages": STAGES,
     "recovered": True,
 }
-UNDER_WAY = {
+IN_PROGRESS = {
     "at": "2026-11-30T23:35:00Z",
     "reason": "NodeLost",
     "fingerprint": "n",
@@ -43,7 +43,7 @@ UNDER_WAY = {
 }
 
 
-def lines(width: int = 120, **status: Any) -> list[str]:
+def render_lines(width: int = 120, **status: Any) -> list[str]:
     job = copy.deepcopy(load("complete")["job"])
     update_status(job, **({"attempt": 3, "state": "Restarting"} | status))
     screen = console(width=width, color_system=None)
@@ -52,10 +52,10 @@ def lines(width: int = 120, **status: Any) -> list[str]:
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
-def test_failures_their_stages_and_the_totals() -> None:
+def test_history_shows_failures_stages_and_totals() -> None:
     restarts = {"total": 2, "software": 1, "disruption": 1}
-    text = lines(
-        failureHistory=[RECOVERED, UNDER_WAY], restarts=restarts, lostSteps=1201, ettr="0.973", ettrLastHour="0.9"
+    text = render_lines(
+        failureHistory=[RECOVERED, IN_PROGRESS], restarts=restarts, lostSteps=1201, ettr="0.973", ettrLastHour="0.9"
     )
     assert text == [
         "tiny  2 failures",
@@ -74,22 +74,22 @@ def test_failures_their_stages_and_the_totals() -> None:
 
 
 @pytest.mark.parametrize(
-    ("entry", "status", "then"),
+    ("entry", "status", "recovery"),
     [
         (RECOVERED | {"restored": None, "tier": "none"}, {}, "from step 0"),
         (RECOVERED | {"recovered": False, "attempt": 2}, {}, "from step 55 (memory), in progress"),
         (RECOVERED | {"recovered": False, "attempt": 1}, {}, "from step 55 (memory), interrupted"),
         (RECOVERED | {"recovered": False, "attempt": 2}, {"state": "Failed"}, "from step 55 (memory), interrupted"),
-        (UNDER_WAY | {"attempt": 3}, {"state": "Failed"}, "not restarted"),
+        (IN_PROGRESS | {"attempt": 3}, {"state": "Failed"}, "not restarted"),
         (RECOVERED | {"stages": None}, {}, "-"),
     ],
 )
-def test_what_was_done(entry: dict[str, Any], status: dict[str, Any], then: str) -> None:
-    row = next(line for line in lines(**{"failureHistory": [entry], **status}) if line.startswith("1 "))
-    assert row.split("node")[1][1:].strip().startswith(then + "  ")
+def test_recovery_column_describes_the_outcome(entry: dict[str, Any], status: dict[str, Any], recovery: str) -> None:
+    row = next(line for line in render_lines(**{"failureHistory": [entry], **status}) if line.startswith("1 "))
+    assert row.split("node")[1][1:].strip().startswith(recovery + "  ")
 
 
-def test_a_script_is_started_again_and_nobody_knows_its_steps() -> None:
+def test_custom_script_has_no_lost_steps() -> None:
     job = copy.deepcopy(load("complete")["job"])
     job["spec"]["command"] = ["python", "own.py"]
     job["status"]["failureHistory"] = [
@@ -101,23 +101,23 @@ def test_a_script_is_started_again_and_nobody_knows_its_steps() -> None:
     assert "script restarted" in capture.get() and "steps lost" not in capture.get()
 
 
-def test_restarts_that_were_mistaken_are_said() -> None:
-    text = lines(
+def test_false_positive_restarts_are_marked() -> None:
+    text = render_lines(
         failureHistory=[RECOVERED | {"falsePositive": True}], restarts={"total": 1, "software": 1, "falsePositive": 1}
     )
     assert "software, false positive" in text[3] and "1 false positive" in text[-1]
 
 
-def test_older_failures_are_said_to_be_missing() -> None:
-    assert lines(failureHistory=[RECOVERED], restarts={"total": 12})[0] == "tiny  the newest failure"
-    last = [RECOVERED] * (RECENT_FAILURES - 1) + [UNDER_WAY]
-    assert lines(failureHistory=last, restarts={"total": 8})[0] == "tiny  the newest 8 failures", (
+def test_truncated_history_is_indicated() -> None:
+    assert render_lines(failureHistory=[RECOVERED], restarts={"total": 12})[0] == "tiny  the newest failure"
+    last = [RECOVERED] * (RECENT_FAILURES - 1) + [IN_PROGRESS]
+    assert render_lines(failureHistory=last, restarts={"total": 8})[0] == "tiny  the newest 8 failures", (
         "the last was not restarted"
     )
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_jobs_of_an_older_operator(name: str) -> None:
+def test_entries_without_stages_can_be_rendered(name: str) -> None:
     job = load(name)["job"]
     screen = console(width=100, color_system=None)
     with screen.capture() as capture:
@@ -127,11 +127,11 @@ def test_jobs_of_an_older_operator(name: str) -> None:
     assert totals(job["status"], scripted="command" in job["spec"]) in " ".join(text.split("\n"))
 
 
-def test_status_shows_the_share() -> None:
-    text = shown(recorded("complete", ettr="0.973", ettrLastHour="1.000", lostSteps=7))
+def test_status_shows_ettr() -> None:
+    text = render(recorded("complete", ettr="0.973", ettrLastHour="1.000", lostSteps=7))
     assert "ETTR         97.3 % (last hour 100.0 %), 7 steps lost" in text
-    assert "ETTR" not in shown(recorded("complete"))
+    assert "ETTR" not in render(recorded("complete"))
 
 
-def test_the_share_as_people_want_it() -> None:
+def test_ettr_is_formatted_as_a_percentage() -> None:
     assert (ettr(None, None), ettr("0.5", None)) == ("", "50.0 %")

@@ -1,4 +1,4 @@
-"""Which lines `logs` prints, from pods that are functions."""
+"""Selection and streaming of log lines, tested with fake pod logs."""
 
 import itertools
 import threading
@@ -10,7 +10,7 @@ import pytest
 
 from ciuic_cli.client.job_summary import Snapshot, snapshot
 from ciuic_cli.commands.logs import followed, select
-from ciuic_cli.commands.logs import recorded as recorded_lines
+from ciuic_cli.commands.logs import recorded as read_existing_lines
 from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
 from tests.unit.cli.recordings import recorded
 
@@ -29,46 +29,46 @@ def lines(pod: str, previous: bool = False, tail: int | None = None, follow: boo
 JOB = recorded("complete", spec={"ranksPerNode": 2})
 
 
-def printed(rank: str, job: Snapshot = JOB, tail: int | None = None) -> list[str]:
-    return list(recorded_lines(job, select(job, rank), lines, tail))
+def read_logs(rank: str, job: Snapshot = JOB, tail: int | None = None) -> list[str]:
+    return list(read_existing_lines(job, select(job, rank), lines, tail))
 
 
-def test_one_rank() -> None:
-    assert printed("0") == ["[rank 0] step 1", "[rank 0] step 2"]
-    assert printed("3") == ["[rank 3] a [rank 2] b"], "the prefix decides, not what a line says"
+def test_lines_are_filtered_by_rank() -> None:
+    assert read_logs("0") == ["[rank 0] step 1", "[rank 0] step 2"]
+    assert read_logs("3") == ["[rank 3] a [rank 2] b"], "the prefix decides, not what a line says"
 
 
-def test_all_ranks_with_the_agents_lines() -> None:
-    assert printed("all") == [
+def test_all_ranks_includes_agent_lines() -> None:
+    assert read_logs("all") == [
         "[slot 0] [agent] slot 0 of 2", "[rank 0] step 1", "[rank 1] step 1", "[rank 0] step 2", "[rank 10] no",
         "[slot 1] [agent] slot 1 of 2", "[rank 2] step 1", "[rank 3] a [rank 2] b", "[slot 1] plain",
     ]  # fmt: skip
 
 
-def test_who_may_not_read_logs_is_told() -> None:
+def test_forbidden_log_access_is_reported() -> None:
     def refuse(*_: Any, **__: Any) -> Iterator[str]:
         raise Refused("pods/log is forbidden", code=403)
 
     with pytest.raises(Refused, match="pods/log is forbidden"):
-        list(recorded_lines(JOB, select(JOB, "0"), refuse, None))
+        list(read_existing_lines(JOB, select(JOB, "0"), refuse, None))
 
 
-def test_records_are_for_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_records_are_only_shown_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     record = '{"kind": "step", "time": 1.5, "attempt": 1, "rank": 0, "step": 1}'
-    own = '{"kind": "mine"}'
-    monkeypatch.setitem(LOG, "tiny-0-0", [f"[rank 0] {record}", "[rank 0] step 1/9", f"[rank 0] {own}", record])
-    assert printed("0") == ["[rank 0] step 1/9", f"[rank 0] {own}"]
-    assert list(recorded_lines(JOB, replace(select(JOB, "0"), records=True), lines, None)) == [record]
+    custom = '{"kind": "mine"}'
+    monkeypatch.setitem(LOG, "tiny-0-0", [f"[rank 0] {record}", "[rank 0] step 1/9", f"[rank 0] {custom}", record])
+    assert read_logs("0") == ["[rank 0] step 1/9", f"[rank 0] {custom}"]
+    assert list(read_existing_lines(JOB, replace(select(JOB, "0"), records=True), lines, None)) == [record]
 
 
-def test_the_failed_rank() -> None:
+def test_failed_selects_the_failed_rank() -> None:
     job = recorded("crash-loop")
     selection = select(job, "failed")
     assert selection.ranks == frozenset({1}) and selection.slots == frozenset({1})
     assert selection.remark.startswith("rank 1, RankFailed: rank 1 (slot 1, pod crashing-1-1")
 
 
-def test_a_failure_without_a_rank_is_its_slot() -> None:
+def test_failure_without_a_rank_selects_its_slot() -> None:
     job = recorded(
         "complete", lastFailure={"reason": "PodDeleted", "message": "gone", "slot": 1, "at": "2026-11-30T23:34:42Z"}
     )
@@ -77,60 +77,60 @@ def test_a_failure_without_a_rank_is_its_slot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rank", "sentence"),
+    ("rank", "message"),
     [
         ("4", "--rank is 4 but job tiny has 4 ranks; use 0 to 3, all or failed"),
         ("first", "--rank is 'first'; use a number, all or failed"),
         ("-1", "--rank is '-1'; use a number, all or failed"),
     ],
 )
-def test_a_wrong_rank(rank: str, sentence: str) -> None:
-    with pytest.raises(CliError, match=sentence):
+def test_invalid_rank_is_rejected(rank: str, message: str) -> None:
+    with pytest.raises(CliError, match=message):
         select(JOB, rank)
 
 
-def test_no_failure_yet() -> None:
+def test_failed_requires_a_failure() -> None:
     with pytest.raises(CliError, match="has had no failure; use --rank all"):
         select(recorded("running"), "failed")
 
 
-def test_no_pod_has_started() -> None:
+def test_job_without_started_pods_is_explained() -> None:
     with pytest.raises(CliError, match="job no-image has no pod with a log now; it is Pending, ImageUnavailable"):
-        printed("all", recorded("no-image"))
+        read_logs("all", recorded("no-image"))
 
 
-def test_tail_counts_the_ranks_own_lines() -> None:
-    assert printed("0", tail=1) == ["[rank 0] step 2"]
-    assert printed("all", tail=1) == ["[rank 10] no", "[slot 1] plain"]
-    assert printed("0", tail=0) == []
+def test_tail_counts_only_selected_lines() -> None:
+    assert read_logs("0", tail=1) == ["[rank 0] step 2"]
+    assert read_logs("all", tail=1) == ["[rank 10] no", "[slot 1] plain"]
+    assert read_logs("0", tail=0) == []
 
 
-def test_tail_reads_on_when_the_servers_tail_holds_too_few(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[int | None] = []
+def test_tail_reads_the_whole_log_if_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    requested_tails: list[int | None] = []
 
     def sparse(pod: str, previous: bool = False, tail: int | None = None) -> Iterator[str]:
-        asked.append(tail)
+        requested_tails.append(tail)
         yield from (["[rank 1] x"] * 500 if tail else ["[rank 0] once", *["[rank 1] x"] * 500])
 
-    assert list(recorded_lines(JOB, select(JOB, "0"), sparse, 1)) == ["[rank 0] once"]
-    assert asked == [50, None]
+    assert list(read_existing_lines(JOB, select(JOB, "0"), sparse, 1)) == ["[rank 0] once"]
+    assert requested_tails == [50, None]
 
 
-def test_a_restarted_container_first_as_it_was() -> None:
-    def two_lives(pod: str, previous: bool = False, tail: int | None = None) -> Iterator[str]:
+def test_previous_container_log_comes_first() -> None:
+    def restarted_log(pod: str, previous: bool = False, tail: int | None = None) -> Iterator[str]:
         yield f"[rank 0] {'first' if previous else 'second'} life"
 
     body = recorded("complete", spec={"ranksPerNode": 2})
     pods = tuple(type(pod)(**{**vars(pod), "restarts": 1}) for pod in body.pods)
     job = type(body)(**{**vars(body), "pods": pods})
-    assert list(recorded_lines(job, select(job, "0"), two_lives, None)) == [
+    assert list(read_existing_lines(job, select(job, "0"), restarted_log, None)) == [
         "[rank 0] first life",
         "[rank 0] second life",
     ]
 
 
-def test_following_takes_up_the_pod_that_replaces_another() -> None:
-    """The first pod's stream ends, the next look finds its successor, the job ends, and so does the following."""
+def test_follow_continues_with_a_replacement_pod() -> None:
+    """Following switches to the replacement pod and ends when the job finishes."""
     replaced = threading.Event()
     body: dict[str, Any] = {
         "metadata": {"name": "tiny", "namespace": "x"},
@@ -146,22 +146,22 @@ def test_following_takes_up_the_pod_that_replaces_another() -> None:
             "status": {"phase": "Running", "containerStatuses": [state]},
         }
 
-    def look() -> Snapshot:
-        over = {"status": {"state": "Complete"}} if replaced.is_set() else {}
-        return snapshot(body | over, [pod(1 if replaced.is_set() else 0)])
+    def poll_job() -> Snapshot:
+        finished = {"status": {"state": "Complete"}} if replaced.is_set() else {}
+        return snapshot(body | finished, [pod(1 if replaced.is_set() else 0)])
 
     def stream(name: str, follow: bool = False, tail: int | None = None) -> Iterator[str]:
         assert follow
         yield f"[rank 0] in {name}"
         replaced.set()
 
-    found = list(followed(look, select(look(), "0"), stream, None, wait=0.01))
-    assert found == ["[rank 0] in tiny-0-0", "[rank 0] in tiny-0-1"]
+    output = list(followed(poll_job, select(poll_job(), "0"), stream, None, wait=0.01))
+    assert output == ["[rank 0] in tiny-0-0", "[rank 0] in tiny-0-1"]
 
 
-def test_following_takes_up_a_stream_that_was_cut() -> None:
-    """By a load balancer, say, or an API server that ends; for a while nobody answers."""
-    looks, streams = itertools.count(), itertools.count()
+def test_follow_reopens_an_interrupted_stream() -> None:
+    """Following survives interrupted streams and a temporarily unreachable API server."""
+    polls, streams = itertools.count(), itertools.count()
     state = {"name": "trainer", "restartCount": 0, "state": {"running": {}}}
     pod = {
         "metadata": {"name": "tiny-0-0", "uid": "u", "labels": {"ciuic.io/slot": "0", "ciuic.io/incarnation": "0"}},
@@ -169,8 +169,8 @@ def test_following_takes_up_a_stream_that_was_cut() -> None:
     }
     ended = threading.Event()
 
-    def look() -> Snapshot:
-        if next(looks) == 2:
+    def poll_job() -> Snapshot:
+        if next(polls) == 2:
             raise Unreachable("no answer")
         body = {"metadata": {"name": "tiny", "namespace": "x"}, "spec": {"nodes": 1, "ranksPerNode": 1}}
         return snapshot(body | {"status": {"state": "Complete" if ended.is_set() else "Running"}}, [pod])
@@ -185,5 +185,5 @@ def test_following_takes_up_a_stream_that_was_cut() -> None:
         else:
             raise Unreachable("it broke off")
 
-    found = list(followed(look, select(look(), "0"), stream, 5, wait=0.01))
-    assert found == ["[rank 0] stream 1 from 5", "[rank 0] stream 2 from 0", "[rank 0] stream 3 from 0"]
+    output = list(followed(poll_job, select(poll_job(), "0"), stream, 5, wait=0.01))
+    assert output == ["[rank 0] stream 1 from 5", "[rank 0] stream 2 from 0", "[rank 0] stream 3 from 0"]

@@ -33,8 +33,8 @@ def training(**rate: Any) -> Training:
 
 def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
     documents = []
-    for number, given in enumerate(trainings):
-        spec = {"nodes": 1, **({"training": given} if given else {"command": ["python", "x.py"]})}
+    for number, settings in enumerate(trainings):
+        spec = {"nodes": 1, **({"training": settings} if settings else {"command": ["python", "x.py"]})}
         metadata = {"name": f"job-{number}"}
         documents.append({"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": metadata, "spec": spec})
     path = tmp_path / "job.yaml"
@@ -42,39 +42,39 @@ def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
     return str(path)
 
 
-def test_the_series_are_the_rates_of_the_trainer() -> None:
-    chosen = training(warmup="LayerWise", warmupSteps=40, schedule="QuarterCosine")
-    found = plan(chosen, points=100)
-    assert [series.label for series in found.series] == ["layer 1", "layer 3", "layer 4"]
-    for series, warmup in zip(found.series, (10, 30, 40), strict=True):
-        for step, value in zip(found.steps, series.values, strict=True):
-            assert value == compute_learning_rate(chosen.learning_rate, step, 100, warmup)
-    assert found.at(20) == pytest.approx((found.series[0].values[found.steps.index(20)], 20 / 30, 20 / 40))
+def test_series_match_the_trainer_rates() -> None:
+    config = training(warmup="LayerWise", warmupSteps=40, schedule="QuarterCosine")
+    chart = plan(config, points=100)
+    assert [series.label for series in chart.series] == ["layer 1", "layer 3", "layer 4"]
+    for series, warmup in zip(chart.series, (10, 30, 40), strict=True):
+        for step, value in zip(chart.steps, series.values, strict=True):
+            assert value == compute_learning_rate(config.learning_rate, step, 100, warmup)
+    assert chart.at(20) == pytest.approx((chart.series[0].values[chart.steps.index(20)], 20 / 30, 20 / 40))
 
 
-def test_what_the_controller_can_make_of_it_is_drawn_too() -> None:
-    found = plan(training(reduceOnPlateau={"floor": 0.25}), points=100)
-    assert found.at(50)[1] == found.at(50)[0] * 0.25
+def test_plateau_minimum_is_plotted() -> None:
+    chart = plan(training(reduceOnPlateau={"floor": 0.25}), points=100)
+    assert chart.at(50)[1] == chart.at(50)[0] * 0.25
 
 
 @pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (1, 10), (2, 1), (10**9, 10**9), (5, 100)])
-def test_odd_lengths_can_be_drawn(steps: int, warmup: int) -> None:
-    found = plan(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
-    assert found.steps[0] == 1 and found.steps[-1] == steps
-    assert render_terminal(found, 60, 10).plain and render_image(found, "svg") and render_image(found, "png")
+def test_extreme_step_counts_can_be_plotted(steps: int, warmup: int) -> None:
+    chart = plan(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
+    assert chart.steps[0] == 1 and chart.steps[-1] == steps
+    assert render_terminal(chart, 60, 10).plain and render_image(chart, "svg") and render_image(chart, "png")
 
 
-def test_the_terminal_shows_the_shape() -> None:
+def test_terminal_plot_follows_the_schedule() -> None:
     """A schedule that only falls has its highest dots on the left and its lowest on the right."""
-    chosen = training(warmupSteps=0, minRatio=0)
-    lines = render_terminal(plan(chosen, points=100), columns=50, rows=12).plain.splitlines()
+    config = training(warmupSteps=0, minRatio=0)
+    lines = render_terminal(plan(config, points=100), columns=50, rows=12).plain.splitlines()
     rows = [line[9:49] for line in lines[1:9]]  # Remove the frame and the tick labels.
     heights = [next(row for row in range(8) if rows[row][column] != " ") for column in range(40)]
     assert heights == sorted(heights) and heights[0] == 0 and heights[-1] == 7
     assert heights[19] in (3, 4), "half way down half way through"
 
 
-def test_files_hold_every_series(tmp_path: Path) -> None:
+def test_image_files_contain_the_curve(tmp_path: Path) -> None:
     for name in ("lr.svg", "lr.png"):
         result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE), "--output", str(tmp_path / name)])
         assert result.exit_code == 0, result.output
@@ -100,7 +100,7 @@ def test_plotting_libraries_are_not_imported_at_startup() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_it_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lr_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("ciuic_cli.client.kube.connect")
     result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE)])
     assert result.exit_code == 0, result.output
@@ -114,18 +114,18 @@ def test_it_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(len(line) for line in result.output.splitlines()) <= 80
 
 
-def test_a_file_comes_by_a_pipe_and_a_terminal_may_lack_characters() -> None:
-    drawn = subprocess.run(
+def test_reads_stdin_and_tolerates_a_limited_encoding() -> None:
+    result = subprocess.run(
         [sys.executable, "-m", "ciuic_cli", "lr", "-"],
         input=EXAMPLE.read_bytes(),
         capture_output=True,
         env=os.environ | {"PYTHONIOENCODING": "cp1252"},
     )
-    assert drawn.returncode == 0 and b"end of warmup" in drawn.stdout, drawn.stderr
+    assert result.returncode == 0 and b"end of warmup" in result.stdout, result.stderr
 
 
 @pytest.mark.parametrize(
-    ("trainings", "words", "sentence"),
+    ("trainings", "arguments", "message"),
     [
         ([None], [], "contains no job with spec.training"),
         (
@@ -138,8 +138,8 @@ def test_a_file_comes_by_a_pipe_and_a_terminal_may_lack_characters() -> None:
         ([{"steps": 5}], ["--output", "x.jpg"], "the file name must end with .png or .svg"),
     ],
 )
-def test_what_can_not_be_drawn_is_said(
-    tmp_path: Path, trainings: list[dict[str, Any] | None], words: list[str], sentence: str
+def test_invalid_input_is_explained(
+    tmp_path: Path, trainings: list[dict[str, Any] | None], arguments: list[str], message: str
 ) -> None:
-    result = CliRunner().invoke(main.app, ["lr", job_file(tmp_path, *trainings), *words])
-    assert isinstance(result.exception, CliError) and re.search(sentence, str(result.exception)), result.exception
+    result = CliRunner().invoke(main.app, ["lr", job_file(tmp_path, *trainings), *arguments])
+    assert isinstance(result.exception, CliError) and re.search(message, str(result.exception)), result.exception

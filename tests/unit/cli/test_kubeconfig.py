@@ -1,4 +1,4 @@
-"""Which cluster and namespace the tool asks: the same as kubectl would."""
+"""The CLI selects the same cluster and namespace as kubectl."""
 
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,7 @@ from ciuic_cli.common.errors import CliError
 
 
 def kubeconfig(path: Path, *names: str, current: str | None = None) -> Path:
-    """Each name has a cluster, a user and a context with a namespace of its own."""
+    """Write a kubeconfig with a cluster, user, context and namespace for each name."""
     content: dict[str, Any] = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -25,35 +25,38 @@ def kubeconfig(path: Path, *names: str, current: str | None = None) -> Path:
     return path
 
 
-def asked(**options: Any) -> tuple[str, str, str]:
-    found = connect(options.get("kubeconfig"), options.get("context"), options.get("namespace"))
-    return found._api.configuration.host, found.namespace, found.options
+def resolve_target(**options: Any) -> tuple[str, str, str]:
+    cluster = connect(options.get("kubeconfig"), options.get("context"), options.get("namespace"))
+    return cluster._api.configuration.host, cluster.namespace, cluster.options
 
 
-def test_the_current_context_and_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_override_the_current_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = kubeconfig(tmp_path / "config", "a", "b", current="a")
     monkeypatch.setenv("KUBECONFIG", str(file))
-    assert asked() == ("https://a:6443", "team-a", "")
-    assert asked(context="b") == ("https://b:6443", "team-b", " --context b")
-    assert asked(namespace="x", kubeconfig=file) == ("https://a:6443", "x", f" --kubeconfig {file}")
+    assert resolve_target() == ("https://a:6443", "team-a", "")
+    assert resolve_target(context="b") == ("https://b:6443", "team-b", " --context b")
+    assert resolve_target(namespace="x", kubeconfig=file) == ("https://a:6443", "x", f" --kubeconfig {file}")
     with pytest.raises(CliError, match="cannot be used: Invalid kube-config file"):
-        asked(context="nope")
+        resolve_target(context="nope")
 
 
-def test_of_two_files_the_first_decides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_kubeconfig_file_takes_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = [kubeconfig(tmp_path / name, name, current=name) for name in "ab"]
     monkeypatch.setenv("KUBECONFIG", ":".join(map(str, files)))
-    assert asked()[:2] == ("https://a:6443", "team-a") and asked(context="b")[:2] == ("https://b:6443", "team-b")
+    assert resolve_target()[:2] == ("https://a:6443", "team-a") and resolve_target(context="b")[:2] == (
+        "https://b:6443",
+        "team-b",
+    )
 
 
-def test_a_context_that_is_named_need_not_be_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_context_works_without_a_current_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kubeconfig(tmp_path / "config", "a")))
-    assert asked(context="a")[:2] == ("https://a:6443", "team-a")
+    assert resolve_target(context="a")[:2] == ("https://a:6443", "team-a")
     with pytest.raises(CliError, match="there is no kubeconfig"):
-        asked()
+        resolve_target()
 
 
-def test_what_is_no_yaml_is_said(tmp_path: Path) -> None:
+def test_invalid_kubeconfig_is_reported(tmp_path: Path) -> None:
     (tmp_path / "config").write_text("a: [")
     with pytest.raises(CliError, match="the kubeconfig cannot be used"):
-        asked(kubeconfig=tmp_path / "config")
+        resolve_target(kubeconfig=tmp_path / "config")

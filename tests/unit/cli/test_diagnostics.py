@@ -1,4 +1,4 @@
-"""The report of `kubectl deepseek diagnostics`, from what agents write."""
+"""The report that `kubectl deepseek diagnostics` builds from the agents' files."""
 
 import json
 from collections.abc import Sequence
@@ -17,14 +17,14 @@ FAILURE = {
     "attempt": 2,
     "at": "2026-11-30T12:00:00Z",
 }
-WAITS = (
+WAITING_THREADS = (
     {
         "name": "MainThread",
         "frames": ["torch/distributed/distributed_c10d.py:2501 all_reduce", "ciuic_trainer/train/trainer.py:90 run"],
     },
     {"name": "collectives", "frames": ["python3.11/threading.py:331 wait"]},
 )
-READS = ({"name": "MainThread", "frames": ["data/[b]/reader.py:7 read"]},)
+READING_THREADS = ({"name": "MainThread", "frames": ["data/[b]/reader.py:7 read"]},)
 
 
 def rank(number: int, threads: Sequence[Any], state: str = "S", **more: Any) -> dict[str, Any]:
@@ -43,94 +43,102 @@ def rank(number: int, threads: Sequence[Any], state: str = "S", **more: Any) -> 
 CALL = {"group": "0", "number": 26, "operation": "all_reduce", "completed": False}
 
 HUNG: list[dict[str, Any]] = [
-    {"slot": 0, "ranks": [rank(n, WAITS) for n in range(4)], "pod": {"/proc/loadavg": "3.50 2 1 1/9 7"}},
+    {"slot": 0, "ranks": [rank(n, WAITING_THREADS) for n in range(4)], "pod": {"/proc/loadavg": "3.50 2 1 1/9 7"}},
     {
         "slot": 1,
-        "ranks": [rank(4, WAITS, collectives=[CALL]), rank(5, READS, "D"), rank(6, WAITS), rank(7, (), "T")],
+        "ranks": [
+            rank(4, WAITING_THREADS, collectives=[CALL]),
+            rank(5, READING_THREADS, "D"),
+            rank(6, WAITING_THREADS),
+            rank(7, (), "T"),
+        ],
         "memory": {"used_bytes": 3 << 29, "limit_bytes": 4 << 30},
     },
 ]
 
 
-def shown(found: list[dict[str, Any]], nodes: int = 2) -> str:
+def render(entries: list[dict[str, Any]], nodes: int = 2) -> str:
     screen = console(width=110, color_system=None)
     with screen.capture() as capture:
-        screen.print(evidence_report(FAILURE, found, "s3://b/runs/tiny/evidence/a2", nodes))
+        screen.print(evidence_report(FAILURE, entries, "s3://b/runs/tiny/evidence/a2", nodes))
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
-def test_equal_stacks_stand_in_one_and_the_odd_one_comes_first() -> None:
-    found = places([one for slot in HUNG for one in slot["ranks"]])
-    assert [place.ranks for place in found] == [(5,), (7,), (0, 1, 2, 3, 4, 6)]
-    assert found[0].frames == ("data/[b]/reader.py:7 read",)
-    assert found[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
-    text = shown(HUNG)
+def test_identical_stacks_are_grouped_with_outliers_first() -> None:
+    entries = places([entry for slot in HUNG for entry in slot["ranks"]])
+    assert [group.ranks for group in entries] == [(5,), (7,), (0, 1, 2, 3, 4, 6)]
+    assert entries[0].frames == ("data/[b]/reader.py:7 read",)
+    assert entries[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
+    text = render(HUNG)
     assert "Diagnostics of 8 ranks from 2 pods: s3://b/runs/tiny/evidence/a2" in text
     assert "rank 5  in uninterruptible sleep, 5% CPU\n    data/[b]/reader.py:7 read" in text
     assert "rank 7  stopped by a signal, 7% CPU\n    its stack could not be read: no Python" in text
     assert "ranks 0-4, 6  sleeping, 6% CPU; last collective: all_reduce 26\n" in text
     assert text.endswith("\n\nslot 0: node load average 3.50\nslot 1: memory 1.5 GiB of 4.0 GiB")
-    sick = {"slot": 3, "gpus": [{"gpu": 1, "xid": 95, "recovery": 1}, {"gpu": 2, "xid": 0, "recovery": 2}]}
-    assert "slot 3: GPU 1: XID 95, GPU 2: the driver's recommended action is to reboot the node" in shown([sick])
+    faulty = {"slot": 3, "gpus": [{"gpu": 1, "xid": 95, "recovery": 1}, {"gpu": 2, "xid": 0, "recovery": 2}]}
+    assert "slot 3: GPU 1: XID 95, GPU 2: the driver's recommended action is to reboot the node" in render([faulty])
     used = [{"used_bytes": gib << 30, "total_bytes": 80 << 30, "busy_percent": 9 * gib} for gib in (3, 11)]
-    assert "slot 3: its GPUs used 3.0-11.0 of 80.0 GiB and were 27-99% busy" in shown([{"slot": 3, "gpu_use": used}])
-    assert "slot 3: the GPU driver did not respond" in shown([{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}])
-    many = shown([{"slot": n, "ranks": [], "pod": {"/proc/loadavg": "1.0 "}} for n in range(20)])
+    assert "slot 3: its GPUs used 3.0-11.0 of 80.0 GiB and were 27-99% busy" in render([{"slot": 3, "gpu_use": used}])
+    assert "slot 3: the GPU driver did not respond" in render([{"slot": 3, "gpus": [{"gpu": 0, "unresponsive": True}]}])
+    many = render([{"slot": n, "ranks": [], "pod": {"/proc/loadavg": "1.0 "}} for n in range(20)])
     assert "slot 15: " in many and many.endswith("and 4 more pods")
 
 
-def test_pods_that_kept_nothing_of_a_standstill_are_named() -> None:
-    stood = [slot | {"number": 1} for slot in HUNG]
-    assert "No diagnostics from" not in shown(stood)
-    assert "\nNo diagnostics from slot 2: collection or upload failed." in shown(stood, nodes=3)
-    assert "\nNo diagnostics from slots 2-4: collection or upload failed." in shown(stood, nodes=5)
-    assert "No diagnostics from" not in shown([slot | {"number": 0} for slot in HUNG], nodes=5), "only one rank ended"
+def test_slots_without_stall_diagnostics_are_listed() -> None:
+    stalled = [slot | {"number": 1} for slot in HUNG]
+    assert "No diagnostics from" not in render(stalled)
+    assert "\nNo diagnostics from slot 2: collection or upload failed." in render(stalled, nodes=3)
+    assert "\nNo diagnostics from slots 2-4: collection or upload failed." in render(stalled, nodes=5)
+    assert "No diagnostics from" not in render([slot | {"number": 0} for slot in HUNG], nodes=5), "only one rank ended"
 
 
-def test_a_worker_that_is_stuck_stands_out() -> None:
+def test_stuck_data_loader_worker_is_listed_first() -> None:
     def worker(threads: Sequence[Any], state: str = "S", name: str = "pt_data_worker") -> dict[str, Any]:
         return {"pid": 7, "name": name, "process_state": state, "stacks": threads}
 
     idle = worker(({"name": "MainThread", "frames": ["multiprocessing/queues.py:103 get"]},))
-    found = [rank(0, WAITS, children=[idle, idle]), rank(1, WAITS, children=[worker(READS, "D"), idle])]
-    found.append(rank(2, WAITS, children=[worker((), name="ninja")] * 2))
-    text = shown([{"slot": 0, "ranks": found}])
+    entries = [
+        rank(0, WAITING_THREADS, children=[idle, idle]),
+        rank(1, WAITING_THREADS, children=[worker(READING_THREADS, "D"), idle]),
+    ]
+    entries.append(rank(2, WAITING_THREADS, children=[worker((), name="ninja")] * 2))
+    text = render([{"slot": 0, "ranks": entries}])
     assert "ranks 0-2  sleeping, " in text
     stuck = "1 process of rank 1  in uninterruptible sleep\n    data/[b]/reader.py:7 read\n"
     other = "2 processes of rank 2  sleeping\n    its stack could not be read: ninja may not be a Python process\n"
     assert text.endswith(f"{stuck}\n{other}\n3 processes of ranks 0-1  sleeping\n    multiprocessing/queues.py:103 get")
-    found = [one | {"children_left_out": 5} for one in found]
-    assert shown([{"slot": 0, "ranks": found}]) == f"{text}\n\n15 more child processes were not inspected."
+    entries = [entry | {"children_left_out": 5} for entry in entries]
+    assert render([{"slot": 0, "ranks": entries}]) == f"{text}\n\n15 more child processes were not inspected."
 
 
-def test_what_a_dead_rank_said_last() -> None:
+def test_last_output_of_a_failed_rank_is_shown() -> None:
     dead = {"rank": 1, "exit_code": -9, "progress": {"step": 12, "phase": "eval"}, "last_lines": ["a", "[rank1]: b"]}
-    text = shown([{"slot": 1, "ranks": [dead, {"rank": 2, "exit_code": None, "last_lines": ["quiet"]}]}])
+    text = render([{"slot": 1, "ranks": [dead, {"rank": 2, "exit_code": None, "last_lines": ["quiet"]}]}])
     assert "rank 1  was killed by signal 9 after step 12, in phase eval; its last lines:\n    a\n    [rank1]: b" in text
     assert "quiet" not in text
 
 
-def test_ranks_are_told_in_runs() -> None:
+def test_ranks_are_formatted_as_ranges() -> None:
     assert told([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
     assert told([]) == ""
 
 
-def test_what_was_kept_last_counts() -> None:
-    """Of standstills the newest; and a rank that ended badly ended the attempt, whatever stood still before."""
-    stood = {
+def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
+    """A rank failure ends the attempt, so it is more relevant than any earlier stall."""
+    stalled = {
         f"slot-0000{slot}-{number}.json": json.dumps({"slot": slot, "number": number}).encode()
         for slot in (1, 0)
         for number in (10, 2)
     }
-    assert [(one["slot"], one["number"]) for one in slots(stood)] == [(0, 10), (1, 10)]
+    assert [(entry["slot"], entry["number"]) for entry in slots(stalled)] == [(0, 10), (1, 10)]
     ended = {"slot-00001.json": json.dumps({"slot": 1, "number": 0}).encode()}
-    assert [(one["slot"], one["number"]) for one in slots(stood | ended)] == [(1, 0)]
+    assert [(entry["slot"], entry["number"]) for entry in slots(stalled | ended)] == [(1, 0)]
     with pytest.raises(CliError, match=r"slot-00000\.json is not a valid diagnostics file"):
         slots({"slot-00000.json": b"<html>"})
 
 
 @pytest.mark.parametrize(
-    ("spec", "annotations", "why"),
+    ("spec", "annotations", "explanation"),
     [
         ({}, {}, "nothing was uploaded because checkpoint.path is not set"),
         ({"checkpoint": {"memory": {"everySteps": 5}}}, {}, "nothing was uploaded because checkpoint.path is not set"),
@@ -138,30 +146,30 @@ def test_what_was_kept_last_counts() -> None:
         ({}, {"ciuic.io/checkpoint-path": "s3://b/c"}, "the upload to S3 failed"),
     ],
 )
-def test_why_there_is_none(spec: dict[str, Any], annotations: dict[str, str], why: str) -> None:
+def test_missing_diagnostics_are_explained(spec: dict[str, Any], annotations: dict[str, str], explanation: str) -> None:
     job = load("crash-loop")["job"]
     job["spec"] |= spec
     job["metadata"]["annotations"] = annotations
     assert why_none(job, failures(job)[0]) == (
         "no diagnostics exist for the failure at 2026-11-30T23:34:20Z: either RankFailed produces none, or the pods have"
-        f" terminated and {why}"
+        f" terminated and {explanation}"
     )
 
 
-def test_nothing_has_failed() -> None:
+def test_job_without_failures_is_an_error() -> None:
     with pytest.raises(CliError, match="no failure has been recorded for tiny"):
         failures(load("running")["job"])
 
 
-def test_older_failures_are_there_where_the_newest_left_nothing() -> None:
+def test_earlier_failures_with_diagnostics_are_candidates() -> None:
     job = load("crash-loop")["job"]
-    ledger = [
+    history = [
         {"reason": "RankFailed", "attempt": 3, "diagnosticsURI": "s3://b/a3/x"},
         {"reason": "Hang"},
         {"reason": "x"},
     ]
-    job["status"] |= {"failureHistory": ledger, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
-    assert [one["reason"] for one in failures(job)] == ["PodDeleted", "RankFailed"]
+    job["status"] |= {"failureHistory": history, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
+    assert [entry["reason"] for entry in failures(job)] == ["PodDeleted", "RankFailed"]
     stalled = {"type": "Stalled", "status": "True", "diagnosticsURI": "s3://b/a5/y"}
     job["status"] |= {"reason": "Stalled", "message": "stands", "attempt": 5, "conditions": [stalled]}
     assert failures(job) == [{"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}]

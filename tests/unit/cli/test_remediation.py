@@ -1,4 +1,4 @@
-"""Each reason that stops a job names a command; each command is whole."""
+"""Every reason that needs user action suggests a complete command."""
 
 import shlex
 
@@ -17,42 +17,42 @@ WAITING = {
 }  # fmt: skip
 
 
-def test_every_reason_is_either_waited_for_or_has_its_step() -> None:
-    """A new reason must be thought about here."""
+def test_every_reason_has_a_remediation_or_needs_none() -> None:
+    """Adding a reason requires deciding whether it needs a remediation."""
     assert set(NO_ACTION_NEEDED) == WAITING | {Reason.UNKNOWN}
 
 
 @pytest.mark.parametrize("reason", REMEDIATIONS)
-def test_a_step_can_be_typed(reason: Reason) -> None:
+def test_remediation_is_a_complete_command(reason: Reason) -> None:
     step = find_remediation(reason, "team", "tiny", node="node7")
     assert step is not None
     assert "{" not in str(step).replace("'{", "").replace('":{', ""), "a placeholder is left"
-    words = shlex.split(step.command)
-    assert words[0] == "kubectl"
+    arguments = shlex.split(step.command)
+    assert arguments[0] == "kubectl"
     for part in step.command.split("&&"):
         assert "--all-namespaces" in part or "describe node" in part or "-n team" in part, "the namespace is missing"
     assert str(step) == (f"{step.prerequisite}, then {step.command}" if step.prerequisite else step.command)
 
 
 @pytest.mark.parametrize("reason", REMEDIATIONS)
-def test_without_a_place_it_can_be_typed_too(reason: Reason) -> None:
+def test_remediation_works_without_node_or_rank(reason: Reason) -> None:
     command = find_remediation(reason, "team", "tiny")
     assert command is not None and not {"NODE", "None"} & set(shlex.split(command.command))
 
 
-def test_whoever_reads_it_may_be_elsewhere() -> None:
+def test_remediation_includes_namespace_and_context() -> None:
     step = find_remediation("Unschedulable", "default", "tiny")
     assert str(step) == "kubectl -n default describe pods -l ciuic.io/job=tiny"
     again = find_remediation("CheckpointsLost", "default", "tiny")
     assert again is not None
     commands = again.with_options(" --context prod").command.split(" && ")
-    assert len(commands) == 2 and all(one.endswith(" --context prod") for one in commands)
+    assert len(commands) == 2 and all(command.endswith(" --context prod") for command in commands)
 
 
-def test_an_unknown_reason_of_a_newer_operator_is_no_error() -> None:
+def test_unknown_reason_has_no_remediation() -> None:
     assert find_remediation("SomethingNew", "team", "tiny") is None
 
 
-def test_status_does_not_name_itself() -> None:
-    """It shows the step: who reads it has typed that command."""
+def test_remediation_never_suggests_the_status_command() -> None:
+    """The status command displays the suggestion, so the user has already run it."""
     assert not [reason for reason, step in REMEDIATIONS.items() if "deepseek status" in step.command]
