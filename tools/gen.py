@@ -27,7 +27,7 @@ from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
 from ciuic_cli.views.lr_plot import render_image
-from ciuic_cli.views.lr_series import Plan, plan
+from ciuic_cli.views.lr_series import Chart, build_chart
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_folder
 
@@ -56,9 +56,9 @@ def crd_yaml() -> str:
 
 
 def learning_rate_svg() -> str:
-    def drawn(**rate: Any) -> Plan:
+    def drawn(**rate: Any) -> Chart:
         fields = {"peak": 1.0, "warmupSteps": 200, **rate}
-        return plan(
+        return build_chart(
             Training.model_validate({"steps": 1000, "model": {"numHiddenLayers": 8}, "learningRate": fields}), 200
         )
 

@@ -43,7 +43,7 @@ class Failure:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Warned:
+class WarningCondition:
     """A status condition that reports a problem in addition to the job's state."""
 
     kind: str
@@ -64,14 +64,14 @@ class Pod:
     """The most specific pod status available, such as Terminating, ImagePullBackOff or Completed."""
     ready_to_log: bool
     """True if the trainer container has started at least once, so that it has a log."""
-    runs: bool
+    running: bool
     """True if the trainer container is currently running."""
     restarts: int
     created: datetime | None
 
 
 @dataclass(frozen=True, kw_only=True)
-class Snapshot:
+class JobSummary:
     namespace: str
     name: str
     nodes: int
@@ -80,12 +80,12 @@ class Snapshot:
     reason: str
     message: str
     attempt: int
-    released: bool
+    ranks_started: bool
     """True if the operator has instructed the ranks of the current attempt to start."""
     restored: str
     """The ID of the restored checkpoint, such as `20.a1`, or empty if the attempt started at step 0."""
     watchdog: bool
-    scripted: bool
+    custom_script: bool
     """True if the job runs a custom script, which may not report its steps."""
     step: int
     total_steps: int | None
@@ -103,9 +103,9 @@ class Snapshot:
     last_checkpoint: Checkpoint | None
     last_committed: Checkpoint | None
     last_failure: Failure | None
-    keeps_off: tuple[str, ...]
+    excluded_nodes: tuple[str, ...]
     """Describes each node that the job's new pods avoid or use only as a last resort."""
-    warnings: tuple[Warned, ...]
+    warnings: tuple[WarningCondition, ...]
     since: datetime | None
     """The time at which the job entered its current state."""
     started: datetime | None
@@ -113,17 +113,17 @@ class Snapshot:
     pods: tuple[Pod, ...]
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.state in TERMINAL
 
 
-def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
+def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
     spec, status, metadata = job.get("spec", {}), job.get("status") or {}, job["metadata"]
     progress, checkpoints, internal = (status.get(key, {}) for key in ("progress", "checkpoints", "internal"))
     counts, restored = status.get("restarts") or {}, checkpoints.get("restored")
     planned_steps = (spec.get("training") or {}).get("steps") if status else None
-    start_times = [_time(status.get("startTime")), _time((internal.get("goodput") or {}).get("since"))]
-    return Snapshot(
+    start_times = [_parse_time(status.get("startTime")), _parse_time((internal.get("goodput") or {}).get("since"))]
+    return JobSummary(
         namespace=metadata["namespace"],
         name=metadata["name"],
         nodes=spec.get("nodes", 0),
@@ -132,10 +132,10 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
         reason=status.get("reason", ""),
         message=status.get("message") or "The operator has not processed this job yet.",
         attempt=status.get("attempt", 0),
-        released=internal.get("ranksStarted", False),
+        ranks_started=internal.get("ranksStarted", False),
         restored=f"{restored['step']}.a{restored['attempt']}" if restored else "",
-        watchdog=watched(job),
-        scripted="command" in spec,
+        watchdog=has_watchdog(job),
+        custom_script="command" in spec,
         step=progress.get("step", 0),
         total_steps=progress.get("totalSteps") or planned_steps,
         loss=progress.get("loss"),
@@ -149,20 +149,20 @@ def snapshot(job: Json, pods: Iterable[Json]) -> Snapshot:
         ettr=progress.get("ettr"),
         ettr_last_hour=progress.get("ettrLastHour"),
         lost_steps=progress.get("lostSteps", 0),
-        last_checkpoint=_checkpoint(checkpoints.get("lastCheckpoint")),
-        last_committed=_checkpoint(checkpoints.get("lastCommitted")),
-        last_failure=_failure(status.get("lastFailure")),
-        keeps_off=tuple(_keeps_off(job, status)),
-        warnings=tuple(_warnings(status)),
-        since=_time(status.get("stateSince")),
+        last_checkpoint=_parse_checkpoint(checkpoints.get("lastCheckpoint")),
+        last_committed=_parse_checkpoint(checkpoints.get("lastCommitted")),
+        last_failure=_parse_failure(status.get("lastFailure")),
+        excluded_nodes=tuple(_describe_exclusions(job, status)),
+        warnings=tuple(_parse_warnings(status)),
+        since=_parse_time(status.get("stateSince")),
         started=min(filter(None, start_times), default=None),
-        finished=_time(status.get("completionTime")),
-        pods=tuple(sorted((_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
+        finished=_parse_time(status.get("completionTime")),
+        pods=tuple(sorted((_parse_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
     )
 
 
-def _keeps_off(job: Json, status: Json) -> Iterator[str]:
-    for node in avoided(job):
+def _describe_exclusions(job: Json, status: Json) -> Iterator[str]:
+    for node in get_manual_exclusions(job):
         yield f"{node}, on request"
     yield from describe_excluded_nodes(status).values()
 
@@ -170,14 +170,14 @@ def _keeps_off(job: Json, status: Json) -> Iterator[str]:
 def describe_excluded_nodes(status: Json) -> dict[str, str]:
     """Describe each node that the operator has excluded, by node name."""
     descriptions = {}
-    for one in status.get("excludedNodes") or ():
-        until = one["until"].replace("T", " ").removesuffix("Z")
-        last = (
+    for entry in status.get("excludedNodes") or ():
+        until = entry["until"].replace("T", " ").removesuffix("Z")
+        fallback_note = (
             ""
-            if one.get("required", True)
+            if entry.get("required", True)
             else "; no other node could run the pod, so this node is allowed as a last resort"
         )
-        descriptions[one["node"]] = f"{one['node']} until {until} UTC: {one['message']}{last}"
+        descriptions[entry["node"]] = f"{entry['node']} until {until} UTC: {entry['message']}{fallback_note}"
     return descriptions
 
 
@@ -187,26 +187,26 @@ def get_terminal_state(job: Json) -> str:
     return state if state in TERMINAL else ""
 
 
-def avoided(job: Json) -> list[str]:
+def get_manual_exclusions(job: Json) -> list[str]:
     """Return the nodes that the user has excluded through the job's annotation."""
     return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
 
 
-def watched(job: Json) -> bool:
+def has_watchdog(job: Json) -> bool:
     """Return whether the watchdog is enabled, so that the job is restarted after failures."""
     labels = job["metadata"].get("labels") or {}
     return labels.get(LABEL_WATCHDOG) == "true" or "watchdog" in (job.get("spec") or {})
 
 
-def _checkpoint(value: Json | None) -> Checkpoint | None:
+def _parse_checkpoint(value: Json | None) -> Checkpoint | None:
     if not value:
         return None
     return Checkpoint(
-        step=value["step"], attempt=value["attempt"], tier=value.get("tier", "s3"), at=_time(value.get("at"))
+        step=value["step"], attempt=value["attempt"], tier=value.get("tier", "s3"), at=_parse_time(value.get("at"))
     )
 
 
-def _failure(value: Json | None) -> Failure | None:
+def _parse_failure(value: Json | None) -> Failure | None:
     if not value:
         return None
     return Failure(
@@ -215,24 +215,24 @@ def _failure(value: Json | None) -> Failure | None:
         slot=value.get("slot"),
         rank=value.get("rank"),
         node=value.get("node"),
-        at=_time(value.get("at")),
+        at=_parse_time(value.get("at")),
         recovered_seconds=value.get("recoveredSeconds"),
     )
 
 
-def _warnings(status: Json) -> Iterable[Warned]:
-    for one in status.get("conditions") or ():
-        if one["type"] in WARNINGS and one["status"] == "True":
-            yield Warned(
-                kind=one["type"],
-                message=one.get("message", ""),
-                rank=one.get("rank"),
-                node=one.get("node"),
-                since=_time(one.get("lastTransitionTime")),
+def _parse_warnings(status: Json) -> Iterable[WarningCondition]:
+    for entry in status.get("conditions") or ():
+        if entry["type"] in WARNINGS and entry["status"] == "True":
+            yield WarningCondition(
+                kind=entry["type"],
+                message=entry.get("message", ""),
+                rank=entry.get("rank"),
+                node=entry.get("node"),
+                since=_parse_time(entry.get("lastTransitionTime")),
             )
 
 
-def _pod(body: Json) -> Pod:
+def _parse_pod(body: Json) -> Pod:
     metadata, status = body["metadata"], body.get("status") or {}
     labels = metadata.get("labels", {})
     containers = [c for c in status.get("containerStatuses") or () if c.get("name") == CONTAINER]
@@ -244,26 +244,26 @@ def _pod(body: Json) -> Pod:
         slot=parse_slot_label(labels.get(LABEL_SLOT)),
         incarnation=int(labels.get(LABEL_INCARNATION, -1)),
         node=(body.get("spec") or {}).get("nodeName", ""),
-        phase=_phase(metadata, status, state),
-        runs="running" in state,
+        phase=_get_pod_phase(metadata, status, state),
+        running="running" in state,
         ready_to_log=bool(restarts or "running" in state or "terminated" in state),
         restarts=restarts,
-        created=_time(metadata.get("creationTimestamp")),
+        created=_parse_time(metadata.get("creationTimestamp")),
     )
 
 
-def _phase(metadata: Json, status: Json, state: Json) -> str:
+def _get_pod_phase(metadata: Json, status: Json, state: Json) -> str:
     if metadata.get("deletionTimestamp"):
         return "Terminating"
     waiting = (state.get("waiting") or {}).get("reason")
-    ended = (state.get("terminated") or {}).get("reason")
+    terminated = (state.get("terminated") or {}).get("reason")
     unscheduled = any(
         c.get("type") == "PodScheduled" and c.get("status") == "False" for c in status.get("conditions") or ()
     )
     return str(
-        status.get("reason") or waiting or ended or ("Unschedulable" if unscheduled else status.get("phase", ""))
+        status.get("reason") or waiting or terminated or ("Unschedulable" if unscheduled else status.get("phase", ""))
     )
 
 
-def _time(text: str | None) -> datetime | None:
+def _parse_time(text: str | None) -> datetime | None:
     return datetime.fromisoformat(text) if text else None

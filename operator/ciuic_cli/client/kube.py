@@ -16,15 +16,15 @@ from kubernetes import client, config, stream
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import ANNOTATION_AVOID, ANNOTATION_RESTART, CONTAINER, LABEL_INCARNATION, LABEL_JOB, LABEL_JOB_UID
-from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 
-from .job_summary import Snapshot, snapshot
+from .job_summary import JobSummary, summarize_job
 
 Json = dict[str, Any]
 FIELD_MANAGER = "kubectl-deepseek"
 CALL_SECONDS = 10.0
-AT_ONCE = 32
-ALL_SECONDS = 60.0
+MAX_CONCURRENCY = 32
+EXEC_TIMEOUT_SECONDS = 60.0
 """The overall timeout for running a command in the pods of a job."""
 JOBS = f"/apis/{GROUP}/{VERSION}"
 PATHS = {
@@ -43,41 +43,41 @@ class Cluster:
         self.options = options
         """The options that selected this cluster, such as ` --context prod`, to be repeated in suggested commands."""
 
-    def within(self, namespace: str) -> "Cluster":
+    def with_namespace(self, namespace: str) -> "Cluster":
         return Cluster(self._api, namespace, self.options)
 
-    def job(self, name: str) -> Json:
+    def get_job(self, name: str) -> Json:
         try:
             return self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
-        except NotFound as error:
-            self._say_if_not_installed()
-            raise NotFound(
+        except NotFoundError as error:
+            self._require_crd()
+            raise NotFoundError(
                 f"there is no DeepSeekJob {name} in namespace {self.namespace};"
                 " `kubectl get deepseekjobs --all-namespaces` lists them"
             ) from error
 
-    def get_summary(self, name: str) -> Snapshot:
+    def get_summary(self, name: str) -> JobSummary:
         """Fetch a job and its pods, and summarize them for display."""
-        job = self.job(name)
-        return snapshot(job, self.pods(job))
+        job = self.get_job(name)
+        return summarize_job(job, self.list_pods(job))
 
-    def jobs(self) -> list[Json]:
+    def list_jobs(self) -> list[Json]:
         try:
             return list(self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}")["items"])
-        except NotFound:
-            self._say_if_not_installed()
+        except NotFoundError:
+            self._require_crd()
             raise
 
-    def pods(self, job: Json) -> list[Json]:
+    def list_pods(self, job: Json) -> list[Json]:
         """Return the job's pods, without those of an earlier job of that name or with an unissued incarnation."""
         query = {"labelSelector": f"{LABEL_JOB}={job['metadata']['name']}"}
         labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
         return [pod for pod in labeled if _belongs_to(pod, job)]
 
-    def secret(self, name: str) -> dict[str, str]:
+    def read_secret(self, name: str) -> dict[str, str]:
         """Return the Base64-decoded data of a Secret."""
-        found = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")
-        return {key: base64.b64decode(value).decode() for key, value in (found.get("data") or {}).items()}
+        body = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")
+        return {key: base64.b64decode(value).decode() for key, value in (body.get("data") or {}).items()}
 
     def log_lines(
         self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None
@@ -87,7 +87,7 @@ class Cluster:
         if tail is not None:
             query["tailLines"] = str(tail)
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log"
-        response = self._call("GET", path, query, limited=not follow)
+        response = self._call("GET", path, query, read_timeout=not follow)
         pending = b""
         try:
             for chunk in response.stream(16384):
@@ -95,7 +95,7 @@ class Cluster:
                 for line in lines:
                     yield line.decode(errors="replace")
         except urllib3.exceptions.HTTPError as error:
-            raise Unreachable(f"the log of pod {pod} was interrupted: {error}") from error
+            raise ApiUnreachableError(f"the log of pod {pod} was interrupted: {error}") from error
         finally:
             response.release_conn()
         if pending:
@@ -105,9 +105,9 @@ class Cluster:
         """Return True if the node does not exist, and False if it exists or the user is not allowed to read nodes."""
         try:
             self._call("GET", f"/api/v1/nodes/{urllib.parse.quote(name)}", {}).drain_conn()
-        except NotFound:
+        except NotFoundError:
             return True
-        except Refused:
+        except ApiRejectedError:
             pass
         return False
 
@@ -119,10 +119,10 @@ class Cluster:
         query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict", "force": str(force).lower()}
         try:
             response = self._call("PATCH", path, query, document, "application/apply-patch+yaml")
-        except NotFound as error:
+        except NotFoundError as error:
             if plural == PLURAL:
-                self._say_if_not_installed()
-            raise NotFound(
+                self._require_crd()
+            raise NotFoundError(
                 f"there is no namespace {self.namespace}; `kubectl create namespace {self.namespace}` creates it"
             ) from error
         warnings = response.headers.getlist("Warning")
@@ -132,15 +132,15 @@ class Cluster:
 
     def suspend(self, job: Json, suspended: bool) -> None:
         """Set the job's `spec.runPolicy.suspend` field."""
-        self._change(job, {"spec": {"runPolicy": {"suspend": suspended}}})
+        self._patch_job(job, {"spec": {"runPolicy": {"suspend": suspended}}})
 
     def restart(self, job: Json, now: datetime) -> None:
         """Request a restart of the job by setting its restart annotation to `now`."""
-        self._change(job, {"metadata": {"annotations": {ANNOTATION_RESTART: f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}}})
+        self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_RESTART: f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}}})
 
-    def avoid(self, job: Json, nodes: Sequence[str]) -> None:
+    def set_excluded_nodes(self, job: Json, nodes: Sequence[str]) -> None:
         """Set the job's annotation that lists excluded nodes, or remove it if the list is empty."""
-        self._change(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
+        self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
 
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
         """Run a command in the trainer container and return its exit code and output. Raises Unreachable on timeout."""
@@ -158,25 +158,27 @@ class Cluster:
             )
             channel.run_forever(timeout=seconds)
             if channel.returncode is None:
-                raise Unreachable(f"pod {pod} did not respond within {seconds:.0f} s")
+                raise ApiUnreachableError(f"pod {pod} did not respond within {seconds:.0f} s")
             return channel.returncode, channel.read_all().strip()
         except client.ApiException as error:
-            raise Refused(f"the API server refused to run a command in pod {pod}: {_said(error)}") from error
+            raise ApiRejectedError(
+                f"the API server refused to run a command in pod {pod}: {_extract_exec_error(error)}"
+            ) from error
 
-    def execute_in(self, pods: Sequence[str], command: Sequence[str]) -> dict[str, tuple[int, str]]:
+    def execute_in_pods(self, pods: Sequence[str], command: Sequence[str]) -> dict[str, tuple[int, str]]:
         """Run a command in several pods concurrently and return the exit code and output by pod name.
 
         Pods that fail or time out are omitted. If no pod returns a result, a CliError from one of them is raised.
         """
-        threads = ThreadPoolExecutor(AT_ONCE)
-        asked = {threads.submit(self.execute, pod, command, CALL_SECONDS): pod for pod in pods}
-        ended, _ = wait(asked, ALL_SECONDS)
+        threads = ThreadPoolExecutor(MAX_CONCURRENCY)
+        futures = {threads.submit(self.execute, pod, command, CALL_SECONDS): pod for pod in pods}
+        done, _ = wait(futures, EXEC_TIMEOUT_SECONDS)
         threads.shutdown(wait=False, cancel_futures=True)
-        answers = {asked[one]: one.result() for one in ended if one.exception() is None}
-        errors = [error for one in ended if isinstance(error := one.exception(), CliError)]
-        if errors and not answers:
+        results = {futures[future]: future.result() for future in done if future.exception() is None}
+        errors = [error for future in done if isinstance(error := future.exception(), CliError)]
+        if errors and not results:
             raise errors[0]
-        return answers
+        return results
 
     def delete_pod(self, pod: str, evict: bool) -> None:
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}"
@@ -186,18 +188,18 @@ class Cluster:
         else:
             self._call("DELETE", path, {}).drain_conn()
 
-    def _change(self, job: Json, body: Json) -> None:
+    def _patch_job(self, job: Json, body: Json) -> None:
         """Merge-patch a job. Including its UID makes the patch fail if the job has been deleted and recreated."""
         path = f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{job['metadata']['name']}"
         body = {**body, "metadata": {**body.get("metadata", {}), "uid": job["metadata"]["uid"]}}
         query = {"fieldManager": FIELD_MANAGER}
         self._call("PATCH", path, query, body, "application/merge-patch+json").drain_conn()
 
-    def _say_if_not_installed(self) -> None:
+    def _require_crd(self) -> None:
         try:
             self._json("GET", JOBS)
-        except NotFound as error:
-            raise NotFound(
+        except NotFoundError as error:
+            raise NotFoundError(
                 "the DeepSeekJob CRD is not installed in this cluster; install the chart first:"
                 " helm install deepseekjob charts/deepseekjob -n deepseekjob-system --create-namespace"
             ) from error
@@ -207,7 +209,7 @@ class Cluster:
         try:
             return dict(json.loads(response.data))
         except urllib3.exceptions.HTTPError as error:
-            raise Unreachable(f"the API server's response was interrupted: {_root_cause(error)}") from error
+            raise ApiUnreachableError(f"the API server's response was interrupted: {_root_cause(error)}") from error
         except ValueError as error:
             host = self._api.configuration.host
             raise CliError(
@@ -223,7 +225,7 @@ class Cluster:
         query: dict[str, str],
         body: Json | None = None,
         content_type: str = "application/json",
-        limited: bool = True,
+        read_timeout: bool = True,
     ) -> urllib3.BaseHTTPResponse:
         """Send an API request and return the response with its body unread. Raises CliError for an error status."""
         headers = {"Accept": "application/json", "Content-Type": content_type}
@@ -235,14 +237,14 @@ class Cluster:
             body=body,
             auth_settings=["BearerToken"],
         )
-        timeout = (CALL_SECONDS, CALL_SECONDS if limited else None)
+        timeout = (CALL_SECONDS, CALL_SECONDS if read_timeout else None)
         try:
             response: urllib3.BaseHTTPResponse = self._api.call_api(*prepared, _request_timeout=timeout).response
         except (urllib3.exceptions.HTTPError, OSError) as error:
             host = self._api.configuration.host
-            raise Unreachable(f"the API server at {host} is unreachable ({_root_cause(error)})") from error
+            raise ApiUnreachableError(f"the API server at {host} is unreachable ({_root_cause(error)})") from error
         if response.status >= 400:
-            raise _error(response.status, response.data)
+            raise _translate_error(response.status, response.data)
         return response
 
 
@@ -251,63 +253,63 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
     configuration = client.Configuration()
     configuration.retries = False
     paths = str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
-    named = kubeconfig is not None or context is not None
+    explicit = kubeconfig is not None or context is not None
     try:
-        chosen, own = _context(paths, context)
-        if chosen is None and not named:
-            return _in_pod(configuration, namespace)
+        chosen, default_namespace = _resolve_context(paths, context)
+        if chosen is None and not explicit:
+            return _connect_in_cluster(configuration, namespace)
         config.load_kube_config(paths, context=chosen, client_configuration=configuration)
     except (config.ConfigException, yaml.YAMLError, OSError) as error:
-        why = str(error).rstrip(".")
-        raise CliError(f"the kubeconfig cannot be used: {why}; check --kubeconfig and --context") from error
+        detail = str(error).rstrip(".")
+        raise CliError(f"the kubeconfig cannot be used: {detail}; check --kubeconfig and --context") from error
     options = (f" --context {context}" if context else "") + (f" --kubeconfig {kubeconfig}" if kubeconfig else "")
-    return Cluster(client.ApiClient(configuration), namespace or own or "default", options)
+    return Cluster(client.ApiClient(configuration), namespace or default_namespace or "default", options)
 
 
-def _context(paths: str, wanted: str | None) -> tuple[str | None, str | None]:
+def _resolve_context(paths: str, requested: str | None) -> tuple[str | None, str | None]:
     """Return the selected kubeconfig context and its namespace.
 
     As in kubectl, the first file that sets a value wins. The Python client would use the last one.
     """
     current, namespaces = None, dict[str, str | None]()
-    for path in (Path(one).expanduser() for one in paths.split(os.pathsep) if one):
+    for path in (Path(entry).expanduser() for entry in paths.split(os.pathsep) if entry):
         content = (yaml.safe_load(path.read_text()) if path.exists() else None) or {}
         current = current or content.get("current-context") or None
-        for one in content.get("contexts") or ():
-            namespaces.setdefault(one["name"], (one.get("context") or {}).get("namespace"))
-    chosen = wanted or current
+        for entry in content.get("contexts") or ():
+            namespaces.setdefault(entry["name"], (entry.get("context") or {}).get("namespace"))
+    chosen = requested or current
     return chosen, namespaces.get(chosen or "")
 
 
-def _in_pod(configuration: Any, namespace: str | None) -> Cluster:
+def _connect_in_cluster(configuration: Any, namespace: str | None) -> Cluster:
     try:
         config.load_incluster_config(client_configuration=configuration)
-        own = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
+        default_namespace = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
     except (config.ConfigException, OSError) as error:
         raise CliError("there is no kubeconfig; set KUBECONFIG or pass --kubeconfig") from error
-    return Cluster(client.ApiClient(configuration), namespace or own)
+    return Cluster(client.ApiClient(configuration), namespace or default_namespace)
 
 
-def _error(status: int, body: bytes) -> CliError:
+def _translate_error(status: int, body: bytes) -> CliError:
     try:
         parsed = json.loads(body)
     except ValueError:
         parsed = {}
     message = str(parsed.get("message") or body.decode(errors="replace") or f"HTTP {status}")
     if status == 404:
-        return NotFound(message)
+        return NotFoundError(message)
     if message.startswith(TYPED_PATCH):  # The API server reports this user error with status 500.
-        field, _, what = message.rpartition(": ")
-        return Refused(f"{field.rpartition(': ')[2].lstrip('.')}: {what}; correct or remove it", code=422)
+        field, _, problem = message.rpartition(": ")
+        return ApiRejectedError(f"{field.rpartition(': ')[2].lstrip('.')}: {problem}; correct or remove it", code=422)
     if status >= 500 or status == 429:
-        return Unreachable(f"the API server failed: {message}")
+        return ApiUnreachableError(f"the API server failed: {message}")
     if status == 401:
-        return Refused("the API server does not accept your credentials; log in again", code=status)
+        return ApiRejectedError("the API server does not accept your credentials; log in again", code=status)
     causes = tuple(
         (str(cause.get("field", "")), str(cause.get("message", "")))
         for cause in (parsed.get("details") or {}).get("causes") or ()
     )
-    return Refused(message, causes, status)
+    return ApiRejectedError(message, causes, status)
 
 
 def _root_cause(error: BaseException) -> str:
@@ -316,7 +318,7 @@ def _root_cause(error: BaseException) -> str:
     return text.rpartition(": ")[2] or text
 
 
-def _said(error: client.ApiException) -> str:
+def _extract_exec_error(error: client.ApiException) -> str:
     """Extract the server's message from a failed exec handshake, whose error text also contains the HTTP headers."""
     parts = str(error.reason).split(" -+-+- ")
     try:

@@ -7,17 +7,17 @@ from typing import Any
 from rich.progress import track
 
 from ciuic_api.wire.agent_config import ADDRESSING
-from ciuic_cli.common.console import console
+from ciuic_cli.common.console import create_console
 from ciuic_cli.common.errors import CliError
 
 Json = dict[str, Any]
 
-SECONDS = 10
-AT_ONCE = 10
+TIMEOUT_SECONDS = 10
+MAX_CONCURRENCY = 10
 """The number of concurrent downloads matches the size of boto3's connection pool."""
 
 
-def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dict[str, bytes]:
+def download_siblings(uri: str, checkpoint: Json, keys: Mapping[str, str]) -> dict[str, bytes]:
     """Download all objects in the same directory as an S3 URI, and return them by file name. Raises CliError.
 
     `checkpoint` is the job's `spec.checkpoint`. `keys` holds the AWS credentials; if empty, boto3's defaults are used.
@@ -27,8 +27,8 @@ def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dic
     from botocore.exceptions import BotoCoreError, ClientError
 
     s3 = checkpoint.get("s3") or {}
-    bucket, _, key = place.removeprefix("s3://").partition("/")
-    folder = key.rpartition("/")[0] + "/"
+    bucket, _, key = uri.removeprefix("s3://").partition("/")
+    prefix = key.rpartition("/")[0] + "/"
     try:
         client = boto3.client(
             "s3",
@@ -38,23 +38,23 @@ def objects_beside(place: str, checkpoint: Json, keys: Mapping[str, str]) -> dic
             aws_secret_access_key=keys.get("AWS_SECRET_ACCESS_KEY"),
             aws_session_token=keys.get("AWS_SESSION_TOKEN"),
             config=Config(
-                connect_timeout=SECONDS,
-                read_timeout=SECONDS,
+                connect_timeout=TIMEOUT_SECONDS,
+                read_timeout=TIMEOUT_SECONDS,
                 retries={"total_max_attempts": 2},
                 s3={"addressing_style": ADDRESSING[s3.get("pathStyle")]},
             ),
         )
-        pages = client.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=folder)
-        names = [entry["Key"].removeprefix(folder) for page in pages for entry in page.get("Contents", ())]
-        wanted = [name for name in names if "/" not in name]
+        pages = client.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=prefix)
+        names = [entry["Key"].removeprefix(prefix) for page in pages for entry in page.get("Contents", ())]
+        files = [name for name in names if "/" not in name]
 
         def read(name: str) -> bytes:
-            return bytes(client.get_object(Bucket=bucket, Key=folder + name)["Body"].read())
+            return bytes(client.get_object(Bucket=bucket, Key=prefix + name)["Body"].read())
 
-        with ThreadPoolExecutor(AT_ONCE) as threads:
-            found = track(
-                threads.map(read, wanted), "Downloading", len(wanted), console=console(stderr=True), transient=True
+        with ThreadPoolExecutor(MAX_CONCURRENCY) as threads:
+            contents = track(
+                threads.map(read, files), "Downloading", len(files), console=create_console(stderr=True), transient=True
             )
-            return dict(zip(wanted, found, strict=True))
+            return dict(zip(files, contents, strict=True))
     except (BotoCoreError, ClientError, ValueError) as error:
-        raise CliError(f"s3://{bucket}/{folder} cannot be read from this machine: {error}") from error
+        raise CliError(f"s3://{bucket}/{prefix} cannot be read from this machine: {error}") from error

@@ -17,7 +17,7 @@ from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.reasons import Reason
 from ciuic_cli.client import kube
 from ciuic_cli.client.kube import Cluster
-from ciuic_cli.client.s3 import objects_beside
+from ciuic_cli.client.s3 import download_siblings
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import CliError
 
@@ -25,11 +25,11 @@ from .options import Context, JobName, Kubeconfig, Namespace, format_options
 
 Json = dict[str, Any]
 
-ENDED = 0
+RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""
-FRAMES = 12
-LINES = 20
-PODS = 16
+MAX_FRAMES = 12
+MAX_LINES = 20
+MAX_PODS = 16
 STATES = {
     "R": "running",
     "S": "sleeping",
@@ -43,7 +43,7 @@ GIB = 2**30
 
 
 @dataclass(frozen=True)
-class Place:
+class StackGroup:
     """A group of processes that have the same process state and stack trace."""
 
     state: str
@@ -69,12 +69,12 @@ def show_diagnostics(
     The diagnostics are read from the job's S3 bucket, or from its pods if that fails.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.job(name)
-    failure, *older = failures(job)
+    job = cluster.get_job(name)
+    failure, *older = list_failures(job)
     files, location = _fetch_from_s3(cluster, job, failure)
     if not files:
         files, location = _fetch_from_pods(cluster, job, failure), "stored in the pods until they are deleted"
-    problem = "" if files else why_none(job, failure)
+    problem = "" if files else explain_missing(job, failure)
     while not files and older:
         failure = older.pop(0)
         files, location = _fetch_from_s3(cluster, job, failure)
@@ -87,7 +87,7 @@ def show_diagnostics(
         save.mkdir(parents=True, exist_ok=True)
         for file, data in files.items():
             (save / file).write_bytes(data)
-    out.print(evidence_report(failure, slots(files), location, job["spec"]["nodes"]), crop=False)
+    out.print(render_diagnostics(failure, parse_diagnostics(files), location, job["spec"]["nodes"]), crop=False)
     if save is not None:
         print_hint(f"{len(files)} files written to {save}.")
 
@@ -100,44 +100,44 @@ def _fetch_from_s3(cluster: Cluster, job: Json, failure: Json) -> tuple[dict[str
     checkpoint = job["spec"].get("checkpoint") or {}
     secret = checkpoint.get("secretName")
     try:
-        credentials = cluster.secret(secret) if secret else {}
-        return objects_beside(uri, checkpoint, credentials), uri.rpartition("/")[0]
+        credentials = cluster.read_secret(secret) if secret else {}
+        return download_siblings(uri, checkpoint, credentials), uri.rpartition("/")[0]
     except CliError as error:
         print_warning(f"{error}; reading the diagnostics from the pods instead")
         return {}, ""
 
 
 def _fetch_from_pods(cluster: Cluster, job: Json, failure: Json) -> dict[str, bytes]:
-    pods = [pod["metadata"]["name"] for pod in cluster.pods(job) if pod["status"].get("phase") == "Running"]
-    results = cluster.execute_in(pods, printing(failure.get("attempt", 0)))
+    pods = [pod["metadata"]["name"] for pod in cluster.list_pods(job) if pod["status"].get("phase") == "Running"]
+    results = cluster.execute_in_pods(pods, build_read_command(failure.get("attempt", 0)))
     if unresponsive := len(pods) - len(results):
         print_warning(f"{unresponsive} of {len(pods)} pods did not respond")
     return {f"{pod}.json": text.encode() for pod, (code, text) in results.items() if code == 0}
 
 
-def failures(job: Json) -> list[Json]:
+def list_failures(job: Json) -> list[Json]:
     """Return the ongoing stall, or else the last failure and the earlier ones that have diagnostics, newest first.
 
     Raises CliError if the job has had no failure.
     """
     status: Json = job.get("status") or {}
     if status.get("reason") == Reason.STALLED:
-        conditions = {one["type"]: one for one in status.get("conditions", ())}
-        place = conditions.get(ConditionKind.STALLED, {}).get("diagnosticsURI")
-        return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "diagnosticsURI": place}]
+        conditions = {entry["type"]: entry for entry in status.get("conditions", ())}
+        uri = conditions.get(ConditionKind.STALLED, {}).get("diagnosticsURI")
+        return [{**{name: status[name] for name in ("reason", "message", "attempt")}, "diagnosticsURI": uri}]
     failure: Json | None = status.get("lastFailure")
     if not failure:
         raise CliError(f"no failure has been recorded for {job['metadata']['name']}")
-    return [failure, *(one for one in reversed(status.get("failureHistory", ())) if one.get("diagnosticsURI"))]
+    return [failure, *(entry for entry in reversed(status.get("failureHistory", ())) if entry.get("diagnosticsURI"))]
 
 
-def printing(attempt: int) -> tuple[str, ...]:
+def build_read_command(attempt: int) -> tuple[str, ...]:
     """Return the command that prints a pod's newest diagnostics file for an attempt."""
     files = f'"${{CIUIC_SCRATCH_PATH:-/tmp/ciuic}}"/evidence/a{attempt}-*.json'
     return "sh", "-c", f'cat "$(ls -t {files} | head -n 1)"'
 
 
-def why_none(job: Json, failure: Json) -> str:
+def explain_missing(job: Json, failure: Json) -> str:
     """Explain why neither S3 nor the pods have diagnostics for a failure."""
     if failure["reason"] == Reason.STALLED:
         return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
@@ -150,39 +150,43 @@ def why_none(job: Json, failure: Json) -> str:
     )
 
 
-def slots(files: Mapping[str, bytes]) -> list[Json]:
+def parse_diagnostics(files: Mapping[str, bytes]) -> list[Json]:
     """Parse the pods' diagnostics of failed ranks or, if there are none, of the last stall. The result is sorted by slot."""
-    found: dict[int, dict[int, Json]] = {}
+    by_request: dict[int, dict[int, Json]] = {}
     for file, content in files.items():
         try:
-            told = json.loads(content)
-            found.setdefault(int(told.get("number", ENDED)), {})[int(told["slot"])] = told
+            document = json.loads(content)
+            by_request.setdefault(int(document.get("number", RANK_FAILURE_REQUEST)), {})[int(document["slot"])] = (
+                document
+            )
         except (ValueError, TypeError, KeyError) as error:
             raise CliError(f"{file} is not a valid diagnostics file: {error}") from error
-    last = found.get(ENDED) or found.get(max(found, default=ENDED), {})
+    last = by_request.get(RANK_FAILURE_REQUEST) or by_request.get(max(by_request, default=RANK_FAILURE_REQUEST), {})
     return [last[slot] for slot in sorted(last)]
 
 
-def places(ranks: Iterable[Json]) -> list[Place]:
+def group_stacks(ranks: Iterable[Json]) -> list[StackGroup]:
     """Group ranks by stack trace, smallest group first, because a rank that differs from the rest is the likely cause."""
-    found: dict[tuple[str, tuple[str, ...]], list[Json]] = {}
+    by_stack: dict[tuple[str, tuple[str, ...]], list[Json]] = {}
     for rank in ranks:
         if "stacks" in rank:
-            found.setdefault((str(rank.get("process_state", "")), _main_thread(rank)), []).append(rank)
+            by_stack.setdefault((str(rank.get("process_state", "")), _get_main_stack(rank)), []).append(rank)
     grouped = [
-        Place(
+        StackGroup(
             state=STATES.get(state, state or "exited"),
             frames=frames,
-            ranks=tuple(sorted(int(one["rank"]) for one in members)),
-            cpu_share=max(float(one.get("cpu_share", 0.0)) for one in members),
-            calls=tuple(sorted({_call(one["collectives"][-1]) for one in members if one.get("collectives")})),
+            ranks=tuple(sorted(int(entry["rank"]) for entry in members)),
+            cpu_share=max(float(entry.get("cpu_share", 0.0)) for entry in members),
+            calls=tuple(
+                sorted({_format_collective(entry["collectives"][-1]) for entry in members if entry.get("collectives")})
+            ),
         )
-        for (state, frames), members in found.items()
+        for (state, frames), members in by_stack.items()
     ]
     return sorted(grouped, key=lambda place: (len(place.ranks), place.ranks))
 
 
-def children(ranks: Iterable[Json]) -> list[Json]:
+def list_children(ranks: Iterable[Json]) -> list[Json]:
     """Return the child processes of ranks, such as data loader workers, in the same format as rank entries."""
     return [
         {
@@ -196,17 +200,17 @@ def children(ranks: Iterable[Json]) -> list[Json]:
     ]
 
 
-def _main_thread(rank: Json) -> tuple[str, ...]:
+def _get_main_stack(rank: Json) -> tuple[str, ...]:
     """Return the most recently sampled stack of a rank's main thread."""
-    seen = next((threads[0]["frames"] for threads in reversed(rank["stacks"]) if threads), None)
-    return (f"its stack could not be read: {rank['unread']}",) if seen is None else tuple(seen[:FRAMES])
+    frames = next((threads[0]["frames"] for threads in reversed(rank["stacks"]) if threads), None)
+    return (f"its stack could not be read: {rank['unread']}",) if frames is None else tuple(frames[:MAX_FRAMES])
 
 
-def _call(collective: Json) -> str:
+def _format_collective(collective: Json) -> str:
     return f"{collective['operation']} {collective['number']}{' (completed)' if collective['completed'] else ''}"
 
 
-def told(ranks: Sequence[int]) -> str:
+def format_ranges(ranks: Sequence[int]) -> str:
     """Format sorted integers as ranges, for example `0-2, 5` for 0, 1, 2 and 5."""
     runs: list[list[int]] = []
     for rank in ranks:
@@ -217,34 +221,40 @@ def told(ranks: Sequence[int]) -> str:
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def missing(slots: Sequence[Json], nodes: int) -> list[int]:
+def find_missing_slots(slots: Sequence[Json], nodes: int) -> list[int]:
     """Return the slots that lack diagnostics for a stall. A rank failure is only recorded by its own pod, so none are missing."""
-    if not any(slot.get("number", ENDED) for slot in slots):
+    if not any(slot.get("number", RANK_FAILURE_REQUEST) for slot in slots):
         return []
     return sorted({*range(nodes)} - {int(slot["slot"]) for slot in slots})
 
 
-def evidence_report(failure: Json, slots: Sequence[Json], folder: str, nodes: int) -> Group:
+def render_diagnostics(failure: Json, slots: Sequence[Json], location: str, nodes: int) -> Group:
     """Render the diagnostics that the pods collected for a failure. `nodes` is the job's total number of pods."""
     ranks = [rank for slot in slots for rank in slot.get("ranks", ())]
     message = f": {failure['message']}" if "message" in failure else ""
     parts: list[Any] = [
         Text.assemble((str(failure["reason"]), "red"), f", attempt {failure.get('attempt')}{message}"),
-        Text(f"Diagnostics of {_pluralize(len(ranks), 'rank')} from {_pluralize(len(slots), 'pod')}: {folder}", "dim"),
+        Text(
+            f"Diagnostics of {_pluralize(len(ranks), 'rank')} from {_pluralize(len(slots), 'pod')}: {location}", "dim"
+        ),
     ]
-    if gone := missing(slots, nodes):
-        noun = "slot" if len(gone) == 1 else "slots"
-        parts.append(Text(f"No diagnostics from {noun} {told(gone)}: collection or upload failed.", "yellow"))
-    parts += [part for place in places(ranks) for part in _where(place)]
-    parts += [part for place in places(children(ranks)) for part in _where(place, of_children=True)]
+    if missing_slots := find_missing_slots(slots, nodes):
+        noun = "slot" if len(missing_slots) == 1 else "slots"
+        parts.append(
+            Text(f"No diagnostics from {noun} {format_ranges(missing_slots)}: collection or upload failed.", "yellow")
+        )
+    parts += [part for group in group_stacks(ranks) for part in _render_stack_group(group)]
+    parts += [
+        part for group in group_stacks(list_children(ranks)) for part in _render_stack_group(group, of_children=True)
+    ]
     if left_out := sum(rank.get("children_left_out", 0) for rank in ranks):
         parts.append(Text(f"\n{left_out} more child processes were not inspected.", "yellow"))
-    parts += [part for rank in ranks if rank.get("exit_code") not in (None, 0) for part in _last_words(rank)]
-    facts = [line for slot in slots if (line := _pod(slot))]
+    parts += [part for rank in ranks if rank.get("exit_code") not in (None, 0) for part in _render_last_output(rank)]
+    facts = [line for slot in slots if (line := _render_pod(slot))]
     if facts:
-        parts += ["", *facts[:PODS]]
-    if len(facts) > PODS:
-        parts.append(Text(f"and {len(facts) - PODS} more pods", "dim"))
+        parts += ["", *facts[:MAX_PODS]]
+    if len(facts) > MAX_PODS:
+        parts.append(Text(f"and {len(facts) - MAX_PODS} more pods", "dim"))
     parts += [Text(f"slot {slot.get('slot')}: {slot['error']}", "yellow") for slot in slots if "error" in slot]
     return Group(*parts)
 
@@ -253,51 +263,51 @@ def _pluralize(count: int, noun: str) -> str:
     return f"1 {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _where(place: Place, *, of_children: bool = False) -> list[Any]:
-    ranks, state = sorted({*place.ranks}), place.state
-    who = f"rank {told(ranks)}" if len(ranks) == 1 else f"ranks {told(ranks)}"
+def _render_stack_group(group: StackGroup, *, of_children: bool = False) -> list[Any]:
+    ranks, state = sorted({*group.ranks}), group.state
+    subject = f"rank {format_ranges(ranks)}" if len(ranks) == 1 else f"ranks {format_ranges(ranks)}"
     if of_children:
-        who = f"{len(place.ranks)} {'process' if len(place.ranks) == 1 else 'processes'} of {who}"
+        subject = f"{len(group.ranks)} {'process' if len(group.ranks) == 1 else 'processes'} of {subject}"
     else:
-        state += f", {place.cpu_share:.0%} CPU"
-    head = Text.assemble("\n", (who, "bold"), f"  {state}")
-    if place.calls:
-        head.append(f"; last collective: {' or '.join(place.calls)}", "dim")
-    return [head, Padding(Text("\n".join(place.frames)), (0, 0, 0, 4))]
+        state += f", {group.cpu_share:.0%} CPU"
+    head = Text.assemble("\n", (subject, "bold"), f"  {state}")
+    if group.calls:
+        head.append(f"; last collective: {' or '.join(group.calls)}", "dim")
+    return [head, Padding(Text("\n".join(group.frames)), (0, 0, 0, 4))]
 
 
-def _last_words(rank: Json) -> list[Any]:
+def _render_last_output(rank: Json) -> list[Any]:
     code = int(rank["exit_code"])
-    ended = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    outcome = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
     progress = rank.get("progress") or {}
-    at = f" after step {progress['step']}, in phase {progress.get('phase', '?')}" if "step" in progress else ""
-    head = Text.assemble("\n", (f"rank {rank['rank']}", "bold"), f"  {ended}{at}; its last lines:")
-    lines = "\n".join(str(line) for line in rank.get("last_lines", ())[-LINES:]) or "(none)"
+    position = f" after step {progress['step']}, in phase {progress.get('phase', '?')}" if "step" in progress else ""
+    head = Text.assemble("\n", (f"rank {rank['rank']}", "bold"), f"  {outcome}{position}; its last lines:")
+    lines = "\n".join(str(line) for line in rank.get("last_lines", ())[-MAX_LINES:]) or "(none)"
     return [head, Padding(Text(lines), (0, 0, 0, 4))]
 
 
-def _pod(slot: Json) -> Text | None:
+def _render_pod(slot: Json) -> Text | None:
     """Summarize a pod's GPU faults, GPU usage, memory usage and node load at the time of collection."""
     files = slot.get("pod") or {}
     memory = slot.get("memory") or {}
     load = next((str(text).split()[0] for path, text in files.items() if path.endswith("loadavg")), None)
-    facts = [_gpu(fault) for fault in slot.get("gpus", ())]
+    facts = [_format_gpu_fault(fault) for fault in slot.get("gpus", ())]
     if gpus := [gpu for gpu in slot.get("gpu_use", ()) if gpu["total_bytes"]]:
         least, most = (f"{pick(gpu['used_bytes'] for gpu in gpus) / GIB:.1f}" for pick in (min, max))
         busy = sorted(gpu["busy_percent"] for gpu in gpus)
         total = gpus[0]["total_bytes"] / GIB
         facts.append(f"its GPUs used {least}-{most} of {total:.1f} GiB and were {busy[0]}-{busy[-1]}% busy")
     if used := memory.get("used_bytes"):
-        of = f" of {memory['limit_bytes'] / GIB:.1f} GiB" if memory["limit_bytes"] else ", without a limit"
-        facts.append(f"memory {used / GIB:.1f} GiB{of}")
+        limit = f" of {memory['limit_bytes'] / GIB:.1f} GiB" if memory["limit_bytes"] else ", without a limit"
+        facts.append(f"memory {used / GIB:.1f} GiB{limit}")
     if load is not None:
         facts.append(f"node load average {load}")
     return Text(f"slot {slot.get('slot')}: {', '.join(facts)}", "dim") if facts else None
 
 
-def _gpu(fault: Json) -> str:
+def _format_gpu_fault(fault: Json) -> str:
     if fault.get("unresponsive"):
         return "the GPU driver did not respond"
-    wanted = REQUIRED_REMEDIES.get(fault["recovery"], Remedy.RESET)
-    why = f"XID {fault['xid']}" if fault["xid"] else f"the driver's recommended action is to {wanted}"
-    return f"GPU {fault['gpu']}: {why}"
+    action = REQUIRED_REMEDIES.get(fault["recovery"], Remedy.RESET)
+    detail = f"XID {fault['xid']}" if fault["xid"] else f"the driver's recommended action is to {action}"
+    return f"GPU {fault['gpu']}: {detail}"

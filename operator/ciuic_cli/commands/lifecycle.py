@@ -10,17 +10,17 @@ from ciuic_api.names import NODE_NAME
 from ciuic_api.status.job import State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
-    avoided,
     describe_excluded_nodes,
+    get_manual_exclusions,
     get_terminal_state,
-    snapshot,
+    summarize_job,
 )
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.console import out, print_hint
-from ciuic_cli.common.errors import CliError, Refused
+from ciuic_cli.common.errors import ApiRejectedError, CliError
 
 from .options import Context, JobName, Kubeconfig, Namespace, format_options, print_watch_hint
-from .submit import explain
+from .submit import explain_rejection
 
 
 def suspend_job(
@@ -48,13 +48,13 @@ def restart_job(
     This does not count toward the restart limit and also works without the watchdog.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.job(name)
-    summary = snapshot(job, [])
-    if summary.over:
+    job = cluster.get_job(name)
+    summary = summarize_job(job, [])
+    if summary.is_finished:
         raise CliError(f"{name} has finished ({summary.state}); there is nothing to restart")
     if summary.state in (State.SUSPENDING, State.SUSPENDED):
         raise CliError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
-    if not summary.released:
+    if not summary.ranks_started:
         raise CliError(
             f"the ranks of {name} have not started yet ({summary.state}: {summary.reason}); there is nothing to restart"
         )
@@ -76,22 +76,22 @@ def avoid_node(
     Pods that already run on the node keep training and move at the next restart.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.job(name)
-    summary = snapshot(job, cluster.pods(job))
-    if summary.over:
+    job = cluster.get_job(name)
+    summary = summarize_job(job, cluster.list_pods(job))
+    if summary.is_finished:
         raise CliError(f"{name} has finished ({summary.state}); it will not create new pods")
     if not NODE_NAME.fullmatch(node):
         raise CliError(f"{node!r} is not a valid node name; `kubectl get nodes` lists the nodes")
     if undo:
         _allow_node(cluster, job, node)
         return
-    nodes = avoided(job)
+    nodes = get_manual_exclusions(job)
     if node in nodes:
         out.print(f"Node {node} is already excluded for {name}.")
         return
     if cluster.lacks_node(node):
         raise CliError(f"there is no node {node}; `kubectl get nodes` lists the nodes")
-    cluster.avoid(job, [*nodes, node])
+    cluster.set_excluded_nodes(job, [*nodes, node])
     out.print(f"New pods of {name} will not run on {node}.")
     if pods := ", ".join(pod.name for pod in summary.pods if pod.node == node):
         print_hint(
@@ -102,10 +102,10 @@ def avoid_node(
 
 def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
     """Remove the user's exclusion of a node, and report if the operator still excludes it."""
-    name, nodes = job["metadata"]["name"], avoided(job)
+    name, nodes = job["metadata"]["name"], get_manual_exclusions(job)
     automatic = describe_excluded_nodes(job.get("status") or {}).get(node)
     if node in nodes:
-        cluster.avoid(job, [other for other in nodes if other != node])
+        cluster.set_excluded_nodes(job, [other for other in nodes if other != node])
         out.print(f"Removed the manual exclusion of {node} for {name}.")
     elif not automatic:
         out.print(f"Node {node} is not excluded for {name}.")
@@ -114,7 +114,7 @@ def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
 
 
 def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> None:
-    job = cluster.job(name)
+    job = cluster.get_job(name)
     if state := get_terminal_state(job):
         raise CliError(f"{name} has finished ({state}); there is nothing to {'suspend' if suspended else 'resume'}")
     if bool((job["spec"].get("runPolicy") or {}).get("suspend")) is suspended:
@@ -122,7 +122,7 @@ def _set_suspended(cluster: Cluster, name: str, suspended: bool) -> None:
         return
     try:
         cluster.suspend(job, suspended)
-    except Refused as error:
-        raise CliError(explain(error, job)) from error
+    except ApiRejectedError as error:
+        raise CliError(explain_rejection(error, job)) from error
     out.print(f"Job {name} will stop gracefully and release its nodes." if suspended else f"Resuming job {name}.")
     print_watch_hint(cluster, name)

@@ -14,11 +14,11 @@ from rich.text import Text
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
+    JobSummary,
     Pod,
-    Snapshot,
 )
 from ciuic_cli.common.console import err, out
-from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 
 from .options import Context, JobName, Kubeconfig, Namespace
 
@@ -34,7 +34,9 @@ def show_logs(
     rank: Annotated[str, typer.Option("--rank", "-r", help="A rank number, 'all' or 'failed'.")] = "0",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines until the job finishes.")] = False,
     tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per pod.")] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print the trainer's structured records as JSON Lines.")] = False,
+    json: Annotated[
+        bool, typer.Option("--json", help="Print the trainer's structured records as JSON LogReader.")
+    ] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -42,13 +44,13 @@ def show_logs(
     """Print the logs of one rank, all ranks or the rank that failed last."""
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_summary(name)
-    selection = replace(select(job, rank), records=json)
-    if selection.remark:
-        err.print(Text(selection.remark, style="yellow"), soft_wrap=True)
+    selection = replace(parse_selection(job, rank), records=json)
+    if selection.note:
+        err.print(Text(selection.note, style="yellow"), soft_wrap=True)
     if follow:
-        lines = followed(lambda: cluster.get_summary(name), selection, cluster.log_lines, tail)
+        lines = follow_lines(lambda: cluster.get_summary(name), selection, cluster.log_lines, tail)
     else:
-        lines = recorded(job, selection, cluster.log_lines, tail)
+        lines = read_existing_lines(job, selection, cluster.log_lines, tail)
     for line in lines:
         _print_line(line)
 
@@ -70,29 +72,29 @@ class Selection:
     ranks: frozenset[int] | None = None
     records: bool = False
     """If true, only structured JSON records are shown. If false, they are hidden."""
-    remark: str = ""
+    note: str = ""
     """An optional explanation of the selection, printed before the log lines."""
 
-    def wants_pod(self, pod: Pod) -> bool:
+    def includes_pod(self, pod: Pod) -> bool:
         return self.slots is None or pod.slot in self.slots
 
-    def shown(self, line: str, slot: int) -> str | None:
+    def format_line(self, line: str, slot: int) -> str | None:
         """Format a log line for printing, or return None if it is not selected."""
-        found = PREFIX.match(line)
-        if self.ranks is not None and (found is None or int(found[1]) not in self.ranks):
+        prefix = PREFIX.match(line)
+        if self.ranks is not None and (prefix is None or int(prefix[1]) not in self.ranks):
             return None
-        said = "" if found is None else line[found.end() :]
-        if self.records or JSON_RECORD_PREFIX.match(said):
-            return said if self.records and JSON_RECORD_PREFIX.match(said) else None
-        return f"[slot {slot}] {line}" if found is None else line
+        content = "" if prefix is None else line[prefix.end() :]
+        if self.records or JSON_RECORD_PREFIX.match(content):
+            return content if self.records and JSON_RECORD_PREFIX.match(content) else None
+        return f"[slot {slot}] {line}" if prefix is None else line
 
 
-def select(job: Snapshot, rank: str) -> Selection:
+def parse_selection(job: JobSummary, rank: str) -> Selection:
     """Parse the `--rank` option, which is a rank number, `all` or `failed`. Raises CliError."""
     if rank == "all":
         return Selection()
     if rank == "failed":
-        return _failed(job)
+        return _select_failed(job)
     if not rank.isdecimal():
         raise CliError(f"--rank is {rank!r}; use a number, all or failed")
     number, world = int(rank), job.nodes * job.ranks_per_node
@@ -101,116 +103,125 @@ def select(job: Snapshot, rank: str) -> Selection:
     return Selection(slots=frozenset({number // job.ranks_per_node}), ranks=frozenset({number}))
 
 
-def _failed(job: Snapshot) -> Selection:
+def _select_failed(job: JobSummary) -> Selection:
     failure = job.last_failure
     if failure is None:
         raise CliError(f"job {job.name} has had no failure; use --rank all")
-    what = f"{failure.reason}: {failure.message}"
+    description = f"{failure.reason}: {failure.message}"
     if failure.rank is not None:
         slot = failure.rank // job.ranks_per_node if failure.slot is None else failure.slot
         return Selection(
-            slots=frozenset({slot}), ranks=frozenset({failure.rank}), remark=f"rank {failure.rank}, {what}"
+            slots=frozenset({slot}), ranks=frozenset({failure.rank}), note=f"rank {failure.rank}, {description}"
         )
     if failure.slot is not None:
-        return Selection(slots=frozenset({failure.slot}), remark=f"slot {failure.slot}, {what}")
-    return Selection(remark=what)
+        return Selection(slots=frozenset({failure.slot}), note=f"slot {failure.slot}, {description}")
+    return Selection(note=description)
 
 
-Lines = Callable[..., Iterable[str]]
+LogReader = Callable[..., Iterable[str]]
 """A function that yields the log lines of a pod and accepts the options `follow`, `previous` and `tail`."""
 
 
-def recorded(job: Snapshot, selection: Selection, lines: Lines, tail: int | None) -> Iterator[str]:
+def read_existing_lines(job: JobSummary, selection: Selection, lines: LogReader, tail: int | None) -> Iterator[str]:
     """Yield the existing log lines, pod by pod. For a restarted container, the previous log comes first."""
-    pods = [pod for pod in job.pods if selection.wants_pod(pod) and pod.ready_to_log]
+    pods = [pod for pod in job.pods if selection.includes_pod(pod) and pod.ready_to_log]
     if not pods:
-        raise CliError(_no_pods(job, selection))
+        raise CliError(_explain_no_pods(job, selection))
     for pod in pods:
         if tail is None:
-            yield from _written(pod, selection, lines)
+            yield from _read_pod_lines(pod, selection, lines)
             continue
         # Reading a whole log is slow, so first try a tail that probably has enough lines of the selected rank.
         for server_tail in (TAIL_FACTOR * tail, None):
-            kept = list(_written(pod, selection, lines, server_tail))
-            if len(kept) >= tail:
+            matching = list(_read_pod_lines(pod, selection, lines, server_tail))
+            if len(matching) >= tail:
                 break
-        yield from kept[max(len(kept) - tail, 0) :]
+        yield from matching[max(len(matching) - tail, 0) :]
 
 
-def _written(pod: Pod, selection: Selection, lines: Lines, server_tail: int | None = None) -> Iterator[str]:
+def _read_pod_lines(pod: Pod, selection: Selection, lines: LogReader, server_tail: int | None = None) -> Iterator[str]:
     for previous in (True, False) if pod.restarts else (False,):
         try:
             for line in lines(pod.name, previous=previous, tail=server_tail):
-                shown = selection.shown(line, pod.slot)
-                if shown is not None:
-                    yield shown
-        except (NotFound, Refused) as error:
-            if isinstance(error, Refused) and error.code in (401, 403):
+                formatted = selection.format_line(line, pod.slot)
+                if formatted is not None:
+                    yield formatted
+        except (NotFoundError, ApiRejectedError) as error:
+            if isinstance(error, ApiRejectedError) and error.code in (401, 403):
                 raise
             # Otherwise the previous container's log or the pod itself no longer exists.
 
 
 @dataclass(frozen=True)
-class _Ended:
+class _StreamEnded:
     """Signals that the log stream of a container has ended."""
 
     container: tuple[str, int]
-    left: int | None
+    next_tail: int | None
     """The number of earlier lines to request when the log stream is reopened."""
-    refused: Refused | None = None
+    refused: ApiRejectedError | None = None
 
 
-def followed(
-    look: Callable[[], Snapshot], selection: Selection, lines: Lines, tail: int | None, wait: float = REFRESH_SECONDS
+def follow_lines(
+    poll_job: Callable[[], JobSummary],
+    selection: Selection,
+    lines: LogReader,
+    tail: int | None,
+    wait: float = REFRESH_SECONDS,
 ) -> Iterator[str]:
     """Yield new log lines from current and replacement pods until the job finishes.
 
     An interrupted stream is reopened while its container runs, and lines written in the meantime are skipped. A stream that
     had not delivered any lines is reopened with its original `tail`.
     """
-    arrived: queue.SimpleQueue[str | _Ended] = queue.SimpleQueue()
+    arrived: queue.SimpleQueue[str | _StreamEnded] = queue.SimpleQueue()
     ended: dict[tuple[str, int], tuple[float, int | None] | None] = {}
     """Maps each container to None while it is streaming, and then to the stream's end time and the `tail` for reopening it."""
     live = 0
-    job: Snapshot | None = None
+    job: JobSummary | None = None
 
     def read(pod: Pod, tail: int | None) -> None:
         refused, left = None, tail
         try:
             for line in lines(pod.name, follow=True, tail=tail):
                 left = 0
-                shown = selection.shown(line, pod.slot)
-                if shown is not None:
-                    arrived.put(shown)
-        except Refused as error:
+                formatted = selection.format_line(line, pod.slot)
+                if formatted is not None:
+                    arrived.put(formatted)
+        except ApiRejectedError as error:
             refused = error if error.code in (401, 403) else None  # Other codes mean that the pod is gone.
-        except (NotFound, Unreachable):
+        except (NotFoundError, ApiUnreachableError):
             pass  # The next poll reopens the stream or finds the replacement pod.
         finally:
-            arrived.put(_Ended((pod.uid, pod.restarts), left, refused))
+            arrived.put(_StreamEnded((pod.uid, pod.restarts), left, refused))
 
     while True:
         try:
-            job = look()
-        except Unreachable:
+            job = poll_job()
+        except ApiUnreachableError:
             if job is None:
                 raise
         first = not ended
         for pod in job.pods:
             container = pod.uid, pod.restarts
-            if not selection.wants_pod(pod) or not pod.ready_to_log:
+            if not selection.includes_pod(pod) or not pod.ready_to_log:
                 continue
             if container not in ended:
                 # The server counts the lines of all ranks in the pod, so the tail is approximate.
                 last = tail if first else None
-            elif (stream := ended[container]) and pod.runs and not job.over and time.monotonic() - stream[0] >= wait:
+            elif (
+                (stream := ended[container])
+                and pod.running
+                and not job.is_finished
+                and time.monotonic() - stream[0] >= wait
+            ):
                 last = stream[1]
             else:
                 continue
             ended[container] = None
             threading.Thread(target=read, args=(pod, last), daemon=True).start()
             live += 1
-        if job.over and live == 0:
+        if job.is_finished and live == 0:
             return
         until = time.monotonic() + wait  # Poll for new pods even while lines keep arriving.
         while (left := until - time.monotonic()) > 0:
@@ -218,16 +229,16 @@ def followed(
                 line = arrived.get(timeout=left)
             except queue.Empty:
                 break
-            if isinstance(line, _Ended):
+            if isinstance(line, _StreamEnded):
                 if line.refused is not None:
                     raise line.refused
-                ended[line.container] = time.monotonic(), line.left
+                ended[line.container] = time.monotonic(), line.next_tail
                 live -= 1
                 break
             yield line
 
 
-def _no_pods(job: Snapshot, selection: Selection) -> str:
+def _explain_no_pods(job: JobSummary, selection: Selection) -> str:
     if selection.slots is not None and job.pods:
         slots = ", ".join(map(str, sorted(selection.slots)))
         return f"no pod of slot {slots} has started yet, or it was replaced and its log was deleted; use --rank all"

@@ -22,11 +22,11 @@ def plot_learning_rate(
     output: Annotated[Path | None, typer.Option(help="Also save the plot to this .png or .svg file.")] = None,
 ) -> None:
     """Plot the learning rate schedule of a job file. No cluster is needed."""
-    submission = submit.read(read_file(file), str(file))
+    submission = submit.parse_submission(read_file(file), str(file))
     if submission.warnings:
         raise CliError(submission.warnings[0])
-    trainings = {job["metadata"]["name"]: submit.training(job) for job in submission.jobs}
-    charts = {name: lr_series.plan(training, PLOT_POINTS) for name, training in trainings.items() if training}
+    trainings = {job["metadata"]["name"]: submit.resolve_training(job) for job in submission.jobs}
+    charts = {name: lr_series.build_chart(training, PLOT_POINTS) for name, training in trainings.items() if training}
     if not charts:
         raise CliError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
     if output is not None and len(charts) > 1:
@@ -37,6 +37,6 @@ def plot_learning_rate(
         out.print(Text(f"{name}: {chart.title}", style="bold"))
         out.print(lr_plot.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)
         for landmark, step in chart.landmarks:
-            out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.at(step))}")
+            out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.rates_at(step))}")
         if output is not None:
             output.write_bytes(lr_plot.render_image(chart, output.suffix.removeprefix(".")))

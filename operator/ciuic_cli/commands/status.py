@@ -11,14 +11,14 @@ from rich.text import Text
 from ciuic_api.status.job import State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
-    Snapshot,
-    snapshot,
+    JobSummary,
+    summarize_job,
 )
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.common.console import out, print_hint
-from ciuic_cli.common.errors import CliError, Unreachable
-from ciuic_cli.views.history import history_view
-from ciuic_cli.views.status import job_line, job_list, job_view
+from ciuic_cli.common.errors import ApiUnreachableError, CliError
+from ciuic_cli.views.history import render_history
+from ciuic_cli.views.status import format_job_line, render_job, render_job_list
 
 from .options import Context, JobName, Kubeconfig, Namespace
 
@@ -45,7 +45,7 @@ def show_status(
     if watch:
         job = _watch_live(cluster, name, job) if out.is_terminal else _watch_lines(cluster, name, job)
         raise typer.Exit(int(job.state == State.FAILED))
-    out.print(job_view(job, datetime.now(UTC), cluster.options), crop=False)
+    out.print(render_job(job, datetime.now(UTC), cluster.options), crop=False)
 
 
 def show_history(
@@ -53,47 +53,47 @@ def show_history(
 ) -> None:
     """Show a job's recent failures, recovery times and lost steps."""
     cluster = kube.connect(kubeconfig, context, namespace)
-    out.print(history_view(cluster.job(name)), crop=False)
+    out.print(render_history(cluster.get_job(name)), crop=False)
 
 
 def _list_jobs(cluster: Cluster) -> None:
-    jobs = [snapshot(job, []) for job in cluster.jobs()]
+    jobs = [summarize_job(job, []) for job in cluster.list_jobs()]
     if not jobs:
         out.print(f"No jobs found in namespace {cluster.namespace}.")
         return
-    out.print(job_list(jobs, datetime.now(UTC)))
+    out.print(render_job_list(jobs, datetime.now(UTC)))
 
 
-def _watch_live(cluster: Cluster, name: str, job: Snapshot) -> Snapshot:
+def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
     """Redraw the job's status until it finishes, and return its final summary. API server outages are retried."""
-    first = job_view(job, datetime.now(UTC), cluster.options, cropped=True)
+    first = render_job(job, datetime.now(UTC), cluster.options, cropped=True)
     try:
         with Live(first, console=out, auto_refresh=False, vertical_overflow="crop", transient=True) as live:
-            while not job.over:
+            while not job.is_finished:
                 time.sleep(POLL_SECONDS)
                 try:
                     job = cluster.get_summary(name)
-                except Unreachable as error:
+                except ApiUnreachableError as error:
                     live.console.print(Text(f"{error}; retrying", style="dim"), soft_wrap=True)
                     continue
-                live.update(job_view(job, datetime.now(UTC), cluster.options, cropped=True), refresh=True)
+                live.update(render_job(job, datetime.now(UTC), cluster.options, cropped=True), refresh=True)
     finally:  # Leave the uncropped view on the screen, even after Ctrl-C.
-        out.print(job_view(job, datetime.now(UTC), cluster.options), crop=False)
+        out.print(render_job(job, datetime.now(UTC), cluster.options), crop=False)
     return job
 
 
-def _watch_lines(cluster: Cluster, name: str, job: Snapshot) -> Snapshot:
+def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
     """Print one line per status change until the job finishes, and return its final summary."""
     previous = ""
     while True:
-        line = job_line(job)
+        line = format_job_line(job)
         if line != previous:
             print(f"{datetime.now():%H:%M:%S}  {line}", flush=True)
             previous = line
-        if job.over:
+        if job.is_finished:
             return job
         time.sleep(POLL_SECONDS)
         try:
             job = cluster.get_summary(name)
-        except Unreachable as error:
+        except ApiUnreachableError as error:
             print_hint(f"{error}; retrying")

@@ -24,11 +24,11 @@ from ciuic_api.training.spec import Training
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import (
     get_terminal_state,
-    watched,
+    has_watchdog,
 )
 from ciuic_cli.client.kube import PATHS, Cluster
 from ciuic_cli.common.console import out, print_hint, print_warning
-from ciuic_cli.common.errors import CliError, Refused, Unreachable
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError
 
 from .options import Context, Kubeconfig, Namespace, print_watch_hint, read_file
 
@@ -54,10 +54,12 @@ def submit_file(
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Validate a job file and apply it."""
-    submission = read(read_file(file), str(file))
+    submission = parse_submission(read_file(file), str(file))
     for warning in submission.warnings:
         print_warning(warning)
-    estimates = {} if submission.warnings else {job["metadata"]["name"]: memory(job) for job in submission.jobs}
+    estimates = (
+        {} if submission.warnings else {job["metadata"]["name"]: describe_memory(job) for job in submission.jobs}
+    )
     cluster = kube.connect(kubeconfig, context, namespace)
     for document in submission.documents:
         _apply(_select_namespace(cluster, document, namespace), document, force_conflicts)
@@ -65,7 +67,7 @@ def submit_file(
         name = job["metadata"]["name"]
         if needed := estimates.get(name):
             print_hint(f"Job {name} needs {needed}.")
-        if not watched(job):
+        if not has_watchdog(job):
             print_hint(
                 f'Job {name} is not restarted when it fails. To enable restarts, add the label {LABEL_WATCHDOG}: "true".'
             )
@@ -77,7 +79,7 @@ def _select_namespace(cluster: Cluster, document: Json, requested: str | None) -
     namespace = document["metadata"].get("namespace") or cluster.namespace
     if requested is not None and namespace != requested:
         raise CliError(f"the file sets namespace {namespace}, but --namespace is {requested}; they must match")
-    return cluster.within(namespace)
+    return cluster.with_namespace(namespace)
 
 
 def _fetch_terminal_state(cluster: Cluster, document: Json) -> str:
@@ -85,7 +87,7 @@ def _fetch_terminal_state(cluster: Cluster, document: Json) -> str:
     if document["kind"] != KIND:
         return ""
     try:
-        return get_terminal_state(cluster.job(document["metadata"]["name"]))
+        return get_terminal_state(cluster.get_job(document["metadata"]["name"]))
     except CliError:
         return ""
 
@@ -94,32 +96,32 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
     name = document["metadata"]["name"]
     try:
         created, warnings = cluster.apply(document, force)
-    except Refused as error:
+    except ApiRejectedError as error:
         state = _fetch_terminal_state(cluster, document)
         if state and error.causes:
             raise CliError(
                 f"{name} has finished ({state}) and cannot be changed; delete it and submit it again to resume from"
                 " its newest checkpoint"
             ) from error
-        raise CliError(explain(error, document)) from error
-    except Unreachable as error:
-        raise Unreachable(f"{error}{suggest_spec_path(document)}") from error
+        raise CliError(explain_rejection(error, document)) from error
+    except ApiUnreachableError as error:
+        raise ApiUnreachableError(f"{error}{suggest_spec_path(document)}") from error
     for warning in warnings:
         print_warning(warning)
     action = "created" if created else "applied"
     out.print(f"{document['kind'].lower()} {name} {action} in namespace {cluster.namespace}")
 
 
-def read(text: str, file: str) -> Submission:
+def parse_submission(text: str, file: str) -> Submission:
     """Parse and validate a job file without contacting the API server. Raises CliError."""
     try:
-        documents = [_known(document, file) for document in documents_of(text)]
+        documents = [_validate_document(document, file) for document in documents_of(text)]
     except ValueError as error:
         raise CliError(f"{file} {error}") from error
     warnings: list[str] = []
     for document in documents:
         if document["kind"] == KIND:
-            warnings += check(document, file)
+            warnings += validate_job(document, file)
     if not any(document["kind"] == KIND for document in documents):
         raise CliError(f"{file} contains no {KIND}; `kubectl apply -f {file}` applies other kinds")
     return Submission(
@@ -127,7 +129,7 @@ def read(text: str, file: str) -> Submission:
     )
 
 
-def _known(document: Any, file: str) -> Json:
+def _validate_document(document: Any, file: str) -> Json:
     if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
         raise CliError(
             f"{file} contains a document that is not a Kubernetes object: it needs apiVersion, kind and metadata"
@@ -153,7 +155,7 @@ def _known(document: Any, file: str) -> Json:
     return document
 
 
-def check(job: Json, file: str) -> list[str]:
+def validate_job(job: Json, file: str) -> list[str]:
     """Validate a job, raising CliError if it is invalid. Returns warnings for unknown fields, which a newer server may accept."""
     name, spec = job["metadata"]["name"], job.get("spec")
     if len(name) > MAX_JOB_NAME:
@@ -166,14 +168,16 @@ def check(job: Json, file: str) -> list[str]:
     if size_error := find_size_error(spec):
         raise CliError(f"{file}: {size_error}")
     try:
-        parsed = _parsed(job)
+        parsed = _parse_spec(job)
     except ValidationError as error:
-        mistakes = error.errors()
-        wrong = [mistake for mistake in mistakes if mistake["type"] != "extra_forbidden"]
-        unknown = [_unknown(mistake["loc"]) for mistake in mistakes if mistake["type"] == "extra_forbidden"]
-        if wrong:
-            said = [*(_mistake(mistake) for mistake in wrong), *unknown]
-            raise CliError("\n".join(f"{file}: {line}" for line in said)) from error
+        problems = error.errors()
+        invalid = [problem for problem in problems if problem["type"] != "extra_forbidden"]
+        unknown = [
+            _format_unknown_field(problem["loc"]) for problem in problems if problem["type"] == "extra_forbidden"
+        ]
+        if invalid:
+            messages = [*(_format_error(problem) for problem in invalid), *unknown]
+            raise CliError("\n".join(f"{file}: {line}" for line in messages)) from error
         return unknown
     if any(find_range_errors(parsed)):
         return []  # The API server reports these. The remaining checks assume numbers within their bounds.
@@ -182,65 +186,65 @@ def check(job: Json, file: str) -> list[str]:
     return []
 
 
-def _parsed(job: Json) -> JobSpec:
+def _parse_spec(job: Json) -> JobSpec:
     """Parse a job spec as the API server does: drop null values and accept only the CRD's field names."""
     return JobSpec.model_validate(without_nulls(job["spec"]), by_alias=True, by_name=False)
 
 
-def memory(job: Json) -> str | None:
+def describe_memory(job: Json) -> str | None:
     """Describe the estimated memory per rank, or return None for a custom script or out-of-range settings.
 
     Raises CliError if the model is too large to train.
     """
-    spec = _parsed(job)
+    spec = _parse_spec(job)
     if spec.training is None or any(find_range_errors(spec)):
         return None
     resolved = spec.training.with_deepspeed_overrides()
-    if sentence := find_model_size_error(resolved, spec.world_size):
-        raise CliError(sentence)
+    if detail := find_model_size_error(resolved, spec.world_size):
+        raise CliError(detail)
     needed = str(estimate_memory(resolved, spec.world_size, cpu=spec.accelerator is Accelerator.CPU))
     if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
         return f"about {needed}"
     return f"at least {needed}; settings that are auto will grow to use the available memory"
 
 
-def training(job: Json) -> Training | None:
+def resolve_training(job: Json) -> Training | None:
     """Return the resolved `spec.training`, or None for a custom script. Raises CliError for out-of-range values."""
-    found = _parsed(job).training
-    if found is None:
+    settings = _parse_spec(job).training
+    if settings is None:
         return None
-    if sentences := list(find_range_errors(found)):
-        raise CliError("\n".join(sentences))
-    return found.with_deepspeed_overrides()
+    if errors := list(find_range_errors(settings)):
+        raise CliError("\n".join(errors))
+    return settings.with_deepspeed_overrides()
 
 
-def _mistake(mistake: Mapping[str, Any]) -> str:
-    if mistake["type"] == "invalid_key":
-        parent = _dotted(mistake["loc"][:-1])
+def _format_error(problem: Mapping[str, Any]) -> str:
+    if problem["type"] == "invalid_key":
+        parent = _format_path(problem["loc"][:-1])
         return (
             f"{parent} has a key that YAML reads as true or false, such as `on` or `no`; in alerts, use the key `when`"
         )
-    field = _dotted(mistake["loc"])
-    if mistake["type"] == "missing":
+    field = _format_path(problem["loc"])
+    if problem["type"] == "missing":
         return f"{field} is missing; see docs/api.md"
-    said = f"{field} is {mistake['input']!r}"
-    if mistake["type"] == "tuple_type":
-        return f"{said}: it must be a list; write [{', '.join(_words(mistake['input']))}]"
-    if mistake["type"] == "model_type":
-        return f"{said}: it must be an object; see docs/api.md, or write {{}} for the defaults"
-    if mistake["type"] == "string_type" and _is_quantity(mistake["loc"]):
-        return f"{said}: add a unit, for example {mistake['input']}Gi"
-    if mistake["type"] == "string_type":
-        return f'{said}: it must be a string; write "{mistake["input"]}"'
-    if mistake["type"] == "string_pattern_mismatch" and mistake["ctx"]["pattern"] == QUANTITY:
-        return f"{said}: write a quantity, for example 500G or 500Gi"
-    if mistake["input"] == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
-        return f"{said}: auto is not supported for this field; write a number, or remove it"
-    why = mistake["msg"].removeprefix("Value error, ")
-    return f"{said}: {why[0].lower()}{why[1:]}"
+    prefix = f"{field} is {problem['input']!r}"
+    if problem["type"] == "tuple_type":
+        return f"{prefix}: it must be a list; write [{', '.join(_split_arguments(problem['input']))}]"
+    if problem["type"] == "model_type":
+        return f"{prefix}: it must be an object; see docs/api.md, or write {{}} for the defaults"
+    if problem["type"] == "string_type" and _is_quantity(problem["loc"]):
+        return f"{prefix}: add a unit, for example {problem['input']}Gi"
+    if problem["type"] == "string_type":
+        return f'{prefix}: it must be a string; write "{problem["input"]}"'
+    if problem["type"] == "string_pattern_mismatch" and problem["ctx"]["pattern"] == QUANTITY:
+        return f"{prefix}: write a quantity, for example 500G or 500Gi"
+    if problem["input"] == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
+        return f"{prefix}: auto is not supported for this field; write a number, or remove it"
+    detail = problem["msg"].removeprefix("Value error, ")
+    return f"{prefix}: {detail[0].lower()}{detail[1:]}"
 
 
-def _words(text: object) -> list[str]:
+def _split_arguments(text: object) -> list[str]:
     """Split a string into arguments as a shell would."""
     try:
         return shlex.split(str(text))
@@ -248,11 +252,11 @@ def _words(text: object) -> list[str]:
         return [str(text)]
 
 
-def _unknown(location: tuple[int | str, ...]) -> str:
+def _format_unknown_field(location: tuple[int | str, ...]) -> str:
     known = _fields_at(location[:-1])
     close = difflib.get_close_matches(str(location[-1]), known, n=1)
     hint = f"; did you mean {close[0]}?" if close else ""
-    return f"{_dotted(location)} is an unknown field{hint}"
+    return f"{_format_path(location)} is an unknown field{hint}"
 
 
 def _fields_at(location: Iterable[int | str]) -> list[str]:
@@ -265,7 +269,7 @@ def _is_quantity(location: tuple[int | str, ...]) -> bool:
     if info is None:
         return False
     return Quantity in get_args(info.annotation) or any(
-        getattr(one, "pattern", "") == QUANTITY for one in info.metadata
+        getattr(constraint, "pattern", "") == QUANTITY for constraint in info.metadata
     )
 
 
@@ -282,7 +286,7 @@ def _model_of(annotation: Any) -> type[BaseModel] | None:
     return next((c for c in candidates if isinstance(c, type) and issubclass(c, BaseModel)), None)
 
 
-def _dotted(location: Iterable[int | str]) -> str:
+def _format_path(location: Iterable[int | str]) -> str:
     return "spec" + "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
 
 
@@ -297,25 +301,25 @@ def suggest_spec_path(document: Json) -> str:
     )
 
 
-def explain(error: Refused, document: Json) -> str:
+def explain_rejection(error: ApiRejectedError, document: Json) -> str:
     """Rewrite a rejection by the API server as a message that names the fields in the user's file."""
     label = (document["metadata"].get("labels") or {}).get(ANNOTATION_CHECKPOINT_PATH)
     if label and any(field.startswith("metadata.labels") and str(label) in message for field, message in error.causes):
         problem = f"the API server rejected the label {ANNOTATION_CHECKPOINT_PATH}: a URL is not a valid label value."
         return problem + suggest_spec_path(document)
     if error.code == 409:
-        return "\n".join(_conflict(field, message) for field, message in error.causes) or str(error)
+        return "\n".join(_format_conflict(field, message) for field, message in error.causes) or str(error)
     if error.code == 403 and not error.causes:
         return f"permission denied: {error}"
-    told = [
-        _told(field, message, document)
+    messages = [
+        _format_cause(field, message, document)
         for field, message in error.causes
         if "some validation rules were not checked" not in message
     ]
-    return "\n".join(told) or _policy(str(error))
+    return "\n".join(messages) or _strip_policy_prefix(str(error))
 
 
-def _conflict(field: str, message: str) -> str:
+def _format_conflict(field: str, message: str) -> str:
     other = message.partition('"')[2].partition('"')[0] or "another client"
     return f"{field.lstrip('.')} was last set by {other}; use --force-conflicts to overwrite it"
 
@@ -331,26 +335,26 @@ def _format_value(document: Json, field: str) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str | int | float) else ""
 
 
-def _told(field: str, message: str, document: Json) -> str:
+def _format_cause(field: str, message: str, document: Json) -> str:
     """Rewrite a validation cause such as `Invalid value: -1: must be ...` as `spec.nodes is -1: must be ...`."""
     head, _, rest = message.partition(": ")
     if head == "Invalid value" and rest:
-        value, separator, sentence = rest.partition(": ")
+        value, separator, detail = rest.partition(": ")
         if separator and value in ('"integer"', '"number"', '"string"', '"boolean"', '"array"', '"object"'):
             # Kubernetes 1.34 and older report the field's type instead of its value.
             value = _format_value(document, field)
-            return f"{field} is {value}: {sentence}" if value else sentence
+            return f"{field} is {value}: {detail}" if value else detail
         plain = separator and value not in ("", "object", "null") and " " not in value
-        return f"{field} is {value}: {sentence}" if plain else _sentence_of(rest)
+        return f"{field} is {value}: {detail}" if plain else _strip_object_prefix(rest)
     if head == "Required value":
         return f"{field} is missing"
-    return _policy(f"{field}: {message}" if field and field != "<nil>" else message)
+    return _strip_policy_prefix(f"{field}: {message}" if field and field != "<nil>" else message)
 
 
-def _sentence_of(rest: str) -> str:
+def _strip_object_prefix(rest: str) -> str:
     return rest.removeprefix('"object": ').removeprefix("object: ")
 
 
-def _policy(message: str) -> str:
+def _strip_policy_prefix(message: str) -> str:
     """Strip the prefix that names the admission policy or webhook from a denial message."""
     return re.split("denied (?:the )?request: ", message, maxsplit=1)[-1]

@@ -11,14 +11,14 @@ PIPE_WIDTH = 1000
 """Piped output uses this line width, so that it is neither wrapped nor truncated."""
 
 
-def console(**options: Any) -> Console:
+def create_console(**options: Any) -> Console:
     stream = sys.stderr if options.get("stderr") else sys.stdout
     if (stream is None or not stream.isatty()) and "COLUMNS" not in os.environ:
         options = {"width": PIPE_WIDTH} | options
     return Console(highlight=False, markup=False, emoji=False, **options)
 
 
-out, err = console(), console(stderr=True)
+out, err = create_console(), create_console(stderr=True)
 
 
 def print_hint(text: str) -> None:

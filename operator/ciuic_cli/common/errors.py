@@ -5,15 +5,15 @@ class CliError(Exception):
     """A command failed. The message is shown to the user unchanged."""
 
 
-class NotFound(CliError):
+class NotFoundError(CliError):
     """The requested Kubernetes object does not exist."""
 
 
-class Unreachable(CliError):
+class ApiUnreachableError(CliError):
     """The API server did not respond, was overloaded or returned a server error. The request can be retried."""
 
 
-class Refused(CliError):
+class ApiRejectedError(CliError):
     """The API server rejected the request. `causes` holds the (field, message) pairs from its response."""
 
     def __init__(self, message: str, causes: tuple[tuple[str, str], ...] = (), code: int = 0) -> None:

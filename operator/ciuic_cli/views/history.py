@@ -20,33 +20,35 @@ Json = Mapping[str, Any]
 UNKNOWN = "-"
 
 
-def history_view(job: Json) -> RenderableType:
+def render_history(job: Json) -> RenderableType:
     """Render the failure history of a DeepSeekJob object as returned by the API server."""
     status = job.get("status") or {}
-    ledger = status.get("failureHistory") or []
+    history = status.get("failureHistory") or []
     name = Text.assemble((job["metadata"]["name"], "bold"), "  ")
-    scripted = "command" in (job.get("spec") or {})
-    if not ledger:
-        return Group(name.append("no failures"), Text(totals(status, scripted), style="dim"))
-    some = f"{len(ledger)} failures" if len(ledger) > 1 else "failure"
-    if len(ledger) > RECENT_FAILURES:
-        some = f"{RECENT_FAILURES} failures, and {len(ledger) - RECENT_FAILURES} older that restart limits depend on"
-    older = (status.get("restarts") or {}).get("total", 0) > len(ledger) or len(ledger) >= RECENT_FAILURES
+    custom_script = "command" in (job.get("spec") or {})
+    if not history:
+        return Group(name.append("no failures"), Text(format_totals(status, custom_script), style="dim"))
+    count_text = f"{len(history)} failures" if len(history) > 1 else "failure"
+    if len(history) > RECENT_FAILURES:
+        count_text = (
+            f"{RECENT_FAILURES} failures, and {len(history) - RECENT_FAILURES} older that restart limits depend on"
+        )
+    older = (status.get("restarts") or {}).get("total", 0) > len(history) or len(history) >= RECENT_FAILURES
     if older:
-        name.append(f"the newest {some}")
+        name.append(f"the newest {count_text}")
     else:
-        name.append(some if len(ledger) > 1 else "1 failure")
+        name.append(count_text if len(history) > 1 else "1 failure")
     parts: list[RenderableType] = [
         name,
         Text(),
-        _failures(ledger, status, scripted),
+        _render_failures(history, status, custom_script),
     ]
-    if any(entry.get("stages") for entry in ledger):
-        parts += [Text(), Text("Recovery time by stage (seconds)", style="dim"), _stages(ledger)]
-    return Group(*parts, Text(), Text(totals(status, scripted)))
+    if any(entry.get("stages") for entry in history):
+        parts += [Text(), Text("Recovery time by stage (seconds)", style="dim"), _render_stages(history)]
+    return Group(*parts, Text(), Text(format_totals(status, custom_script)))
 
 
-def totals(status: Json, scripted: bool) -> str:
+def format_totals(status: Json, custom_script: bool) -> str:
     """Summarize restarts, lost steps and ETTR in one line. Lost steps are omitted for custom scripts."""
     counts = status.get("restarts") or {}
     progress = status.get("progress", {})
@@ -56,54 +58,58 @@ def totals(status: Json, scripted: bool) -> str:
     ]
     if counts.get("falsePositive"):
         parts.append(f"{counts['falsePositive']} false positive")
-    if not scripted:
+    if not custom_script:
         parts.append(f"{progress.get('lostSteps', 0):,} steps lost")
-    if ratio := ettr(progress.get("ettr"), progress.get("ettrLastHour")):
+    if ratio := format_ettr(progress.get("ettr"), progress.get("ettrLastHour")):
         parts.append(f"ETTR {ratio}")
     return "  ·  ".join(parts)
 
 
-def ettr(whole: str | None, last_hour: str | None) -> str:
+def format_ettr(overall: str | None, last_hour: str | None) -> str:
     """Format the effective training time ratio as `97.3 % (last hour 95.0 %)`, or return an empty string if unknown."""
-    if whole is None:
+    if overall is None:
         return ""
-    return f"{_percent(whole)} (last hour {_percent(last_hour)})" if last_hour is not None else _percent(whole)
+    return (
+        f"{_format_percent(overall)} (last hour {_format_percent(last_hour)})"
+        if last_hour is not None
+        else _format_percent(overall)
+    )
 
 
-def _percent(share: str) -> str:
-    return f"{100 * float(share):.1f} %"
+def _format_percent(ratio: str) -> str:
+    return f"{100 * float(ratio):.1f} %"
 
 
-def _class(entry: Json) -> str:
+def _classify_failure(entry: Json) -> str:
     if not entry.get("countsTowardLimit", True):
         return "disruption"
     return "hardware" if entry.get("reason") in HARDWARE_REASONS else "software"
 
 
-def _failures(ledger: list[Json], status: Json, scripted: bool) -> Table:
+def _render_failures(history: list[Json], status: Json, custom_script: bool) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading in ("#", "WHEN (UTC)", "REASON", "CLASS", "SOURCE", "RECOVERY", "LOST"):
         table.add_column(heading, overflow="fold", justify="right" if heading in ("#", "LOST") else "left")
-    for number, entry in enumerate(ledger, 1):
+    for number, entry in enumerate(history, 1):
         lost = entry.get("lostSteps")
         table.add_row(
             str(number),
-            _when(entry),
+            _format_time(entry),
             Text(entry.get("reason", ""), "yellow" if entry.get("recovered") else "red"),
-            _class(entry) + (", false positive" if entry.get("falsePositive") else ""),
-            _who(entry),
-            _then(entry, status, newest=number == len(ledger), scripted=scripted),
+            _classify_failure(entry) + (", false positive" if entry.get("falsePositive") else ""),
+            _format_source(entry),
+            _format_recovery(entry, status, newest=number == len(history), custom_script=custom_script),
             UNKNOWN if lost is None else f"{lost:,}",
         )
     return table
 
 
-def _when(entry: Json) -> str:
+def _format_time(entry: Json) -> str:
     moment = datetime.fromisoformat(entry.get("failedAt") or entry["at"])
     return moment.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
-def _who(entry: Json) -> str:
+def _format_source(entry: Json) -> str:
     rank, slot, node = entry.get("rank"), entry.get("slot"), entry.get("node")
     process = None
     if rank is not None:
@@ -113,7 +119,7 @@ def _who(entry: Json) -> str:
     return ", ".join(filter(None, (process, node))) or UNKNOWN
 
 
-def _then(entry: Json, status: Json, newest: bool, scripted: bool) -> str:
+def _format_recovery(entry: Json, status: Json, newest: bool, custom_script: bool) -> str:
     """Describe the step from which the job restarted after a failure, and the outcome if it has not recovered."""
     stages = entry.get("stages")
     if not stages:
@@ -122,7 +128,7 @@ def _then(entry: Json, status: Json, newest: bool, scripted: bool) -> str:
     start = ""
     if restored:
         start = f"from step {restored['step']} ({tier})"
-    elif scripted and "restore" in stages:
+    elif custom_script and "restore" in stages:
         start = "script restarted"
     elif tier:
         start = "from step 0"
@@ -138,19 +144,19 @@ def _then(entry: Json, status: Json, newest: bool, scripted: bool) -> str:
     return f"{start}, {outcome}" if start else outcome
 
 
-def _stages(ledger: list[Json]) -> Table:
+def _render_stages(history: list[Json]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading in ("#", *(stage.replace("_", " ").upper() for stage in STAGES), "ALL"):
         table.add_column(heading, justify="right")
-    for number, entry in enumerate(ledger, 1):
+    for number, entry in enumerate(history, 1):
         stages = entry.get("stages")
         if not stages:
             continue
         times = [stages.get(to_camel(stage)) for stage in STAGES]
-        every = sum(time for time in times if time is not None) if entry.get("recovered") else None
-        table.add_row(str(number), *(_seconds(time) for time in times), Text(_seconds(every), "bold"))
+        total = sum(time for time in times if time is not None) if entry.get("recovered") else None
+        table.add_row(str(number), *(_format_seconds(time) for time in times), Text(_format_seconds(total), "bold"))
     return table
 
 
-def _seconds(milliseconds: int | None) -> str:
+def _format_seconds(milliseconds: int | None) -> str:
     return UNKNOWN if milliseconds is None else f"{milliseconds / 1000:.1f}"

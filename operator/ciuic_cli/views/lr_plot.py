@@ -5,13 +5,13 @@ import itertools
 
 from rich.text import Text
 
-from .lr_series import Plan
+from .lr_series import Chart
 
 TERMINAL_COLORS = (6, 5, 3, 2)
 """The ANSI color codes of the plotted lines: cyan, magenta, yellow and green."""
 
 
-def render_terminal(chart: Plan, columns: int, rows: int) -> Text:
+def render_terminal(chart: Chart, columns: int, rows: int) -> Text:
     """Plot the learning rates in `columns` by `rows` characters, including the axes, with a legend below."""
     import plotext
 
@@ -22,9 +22,9 @@ def render_terminal(chart: Plan, columns: int, rows: int) -> Text:
     figure.plot_size(columns, rows)
     last_step = max(2, chart.steps[-1])
     steps = sorted({max(1, last_step * quarter // 4) for quarter in range(5)})
-    rates = [0, chart.top / 2, chart.top]
+    rates = [0, chart.max_rate / 2, chart.max_rate]
     figure.ruler("x").lim(1, last_step).ticks(steps, [f"{step:,}" for step in steps])
-    figure.ruler("y").lim(0, chart.top).ticks(rates, [f"{rate:.2e}" for rate in rates])
+    figure.ruler("y").lim(0, chart.max_rate).ticks(rates, [f"{rate:.2e}" for rate in rates])
     figure.label("step", "x")
     legend = Text()  # plotext's own legend would cover the warmup.
     for series, color in zip(chart.series, itertools.cycle(TERMINAL_COLORS)):
@@ -34,7 +34,7 @@ def render_terminal(chart: Plan, columns: int, rows: int) -> Text:
     return Text.assemble(Text.from_ansi(figure.build().string().rstrip("\n")), "\n", legend)
 
 
-def render_image(chart: Plan, image_format: str) -> bytes:
+def render_image(chart: Chart, image_format: str) -> bytes:
     """Plot the learning rates as a `png` or `svg` image. The same input always gives the same bytes."""
     import matplotlib.style
     from matplotlib.figure import Figure

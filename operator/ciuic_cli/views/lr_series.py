@@ -16,7 +16,7 @@ class Series:
 
 
 @dataclass(frozen=True)
-class Plan:
+class Chart:
     title: str
     steps: tuple[int, ...]
     """The training steps at which every series is sampled."""
@@ -25,14 +25,14 @@ class Plan:
     """Notable steps, such as the end of warmup, as (label, step) pairs."""
 
     @property
-    def top(self) -> float:
+    def max_rate(self) -> float:
         return max((value for series in self.series for value in series.values), default=0.0) or 1.0
 
-    def at(self, step: int) -> tuple[float, ...]:
+    def rates_at(self, step: int) -> tuple[float, ...]:
         return tuple(series.values[self.steps.index(step)] for series in self.series)
 
 
-def plan(training: Training, points: int) -> Plan:
+def build_chart(training: Training, points: int) -> Chart:
     """Sample the learning rate at `points` evenly spaced steps and at notable steps such as the end of warmup."""
     config, last = training.learning_rate, training.steps
     named = (
@@ -45,13 +45,14 @@ def plan(training: Training, points: int) -> Plan:
     even = {1 + round(number * (last - 1) / max(1, points - 1)) for number in range(points)}
     steps = sorted(even | {step for _, step in landmarks})
     series = [
-        _series(training, band, steps) for band in _shown(group_layers(config, training.model.dimensions().layers))
+        _build_series(training, band, steps)
+        for band in _select_bands(group_layers(config, training.model.dimensions().layers))
     ]
     if config.reduce_on_plateau is not None:
         floor, (lowest, *_) = config.reduce_on_plateau.floor, series
         values = tuple(value * floor for value in lowest.values)
         series.append(Series(f"{lowest.label}, minimum with reduceOnPlateau", values))
-    return Plan(
+    return Chart(
         title=f"{config.schedule} over {last:,} steps, peak {config.peak:g}",
         steps=tuple(steps),
         series=tuple(series),
@@ -59,7 +60,7 @@ def plan(training: Training, points: int) -> Plan:
     )
 
 
-def _series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
+def _build_series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
     warmup = compute_warmup_steps(training.learning_rate, band, training.model.dimensions().layers)
     base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
@@ -72,6 +73,10 @@ def _series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
     return Series(f"layer {band.last}" if band.first == band.last else f"layers {band.first} to {band.last}", values)
 
 
-def _shown(found: tuple[LayerGroup, ...]) -> tuple[LayerGroup, ...]:
+def _select_bands(all_bands: tuple[LayerGroup, ...]) -> tuple[LayerGroup, ...]:
     """Select the layer groups to plot: all of them if there are few, otherwise the first, middle and last."""
-    return found if len(found) <= MAX_BANDS_SHOWN else (found[0], found[len(found) // 2], found[-1])
+    return (
+        all_bands
+        if len(all_bands) <= MAX_BANDS_SHOWN
+        else (all_bands[0], all_bands[len(all_bands) // 2], all_bands[-1])
+    )

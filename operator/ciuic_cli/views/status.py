@@ -12,11 +12,11 @@ from rich.text import Text
 from ciuic_api.names import slot_label
 from ciuic_api.remediation import find_remediation
 from ciuic_api.wire.messages import Tier
-from ciuic_cli.client.job_summary import Checkpoint, Failure, Snapshot, Warned
+from ciuic_cli.client.job_summary import Checkpoint, Failure, JobSummary, WarningCondition
 
-from .history import ettr
+from .history import format_ettr
 
-COLOURS = {
+STATE_COLORS = {
     "Pending": "yellow",
     "Starting": "cyan",
     "Running": "green",
@@ -32,105 +32,113 @@ COLOURS = {
     "OOMKilled": "red",
     "Evicted": "red",
 }
-WELL = ("Running", "Complete")
+HEALTHY_STATES = ("Running", "Complete")
 MAX_PODS = 16
 LABEL_WIDTH = 11
 BAR_WIDTH = 32
 
 
-def job_view(job: Snapshot, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
+def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
     """Render a job's status. `options` is appended to the suggested command.
 
     If the view may be `cropped` to the terminal's height, problems are shown above the pod list.
     """
     parts: list[RenderableType] = [
-        _headline(job, now),
-        Text(_sentence(job.message), style="dim" if job.state in WELL else ""),
+        _render_headline(job, now),
+        Text(_ensure_period(job.message), style="dim" if job.state in HEALTHY_STATES else ""),
     ]
-    facts = _facts(job, now)
-    if facts.row_count:
-        parts += [Text(), facts]
-    pods: list[RenderableType] = [Text(), _pods(job, now)] if job.pods else []
-    advice = _advice(job, now, options)
+    details = _render_details(job, now)
+    if details.row_count:
+        parts += [Text(), details]
+    pods: list[RenderableType] = [Text(), _render_pods(job, now)] if job.pods else []
+    advice = _render_advice(job, now, options)
     return Group(*parts, *(advice + pods if cropped else pods + advice))
 
 
-def job_list(jobs: Iterable[Snapshot], now: datetime) -> RenderableType:
+def render_job_list(jobs: Iterable[JobSummary], now: datetime) -> RenderableType:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading in ("JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS"):
         table.add_column(heading, justify="right" if heading in ("RESTARTS", "LOSS") else "left", overflow="fold")
     for job in jobs:
-        table.add_row(job.name, _state(job.state), job.reason, job.ready, str(job.restarts), _step(job), job.loss or "")
+        table.add_row(
+            job.name,
+            _render_state(job.state),
+            job.reason,
+            job.ready,
+            str(job.restarts),
+            _format_step(job),
+            job.loss or "",
+        )
     return table
 
 
-def job_line(job: Snapshot) -> str:
+def format_job_line(job: JobSummary) -> str:
     """Format a job's status as a single line for piped output."""
-    facts = [f"step {_step(job)}"] if job.step or job.total_steps else []
-    facts += [f"loss {job.loss}"] if job.loss else []
-    facts += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
-    facts += [f"attempt {job.attempt}"] if job.attempt else []
-    facts += [f"restarts {job.restarts}"] if job.restarts else []
-    return "  ".join((f"{job.state:<10}", job.reason, *facts, f"({job.message})"))
+    details = [f"step {_format_step(job)}"] if job.step or job.total_steps else []
+    details += [f"loss {job.loss}"] if job.loss else []
+    details += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
+    details += [f"attempt {job.attempt}"] if job.attempt else []
+    details += [f"restarts {job.restarts}"] if job.restarts else []
+    return "  ".join((f"{job.state:<10}", job.reason, *details, f"({job.message})"))
 
 
-def _headline(job: Snapshot, now: datetime) -> Text:
-    text = Text.assemble((job.name, "bold"), "  ", _state(job.state), "  ", (job.reason, "cyan"))
-    begun = job.started if job.over or job.state == "Running" else job.since
-    if begun:
-        took = (job.finished or now) - begun
-        text.append(f"  {'took' if job.finished else 'for'} {duration(took.total_seconds())}", style="dim")
+def _render_headline(job: JobSummary, now: datetime) -> Text:
+    text = Text.assemble((job.name, "bold"), "  ", _render_state(job.state), "  ", (job.reason, "cyan"))
+    start = job.started if job.is_finished or job.state == "Running" else job.since
+    if start:
+        elapsed = (job.finished or now) - start
+        text.append(f"  {'took' if job.finished else 'for'} {format_duration(elapsed.total_seconds())}", style="dim")
     return text
 
 
-def _state(state: str) -> Text:
-    return Text(state, style=COLOURS.get(state, "red"))
+def _render_state(state: str) -> Text:
+    return Text(state, style=STATE_COLORS.get(state, "red"))
 
 
-def _sentence(message: str) -> str:
+def _ensure_period(message: str) -> str:
     return message if message.endswith((".", "?", "!")) else f"{message}."
 
 
-def _facts(job: Snapshot, now: datetime) -> Table:
+def _render_details(job: JobSummary, now: datetime) -> Table:
     table = Table.grid(padding=(0, 2))
     table.add_column(style="dim", width=LABEL_WIDTH)
     table.add_column()
     if job.total_steps:
-        table.add_row("step", _progress(job, job.total_steps))
+        table.add_row("step", _render_progress(job, job.total_steps))
     elif job.step:
         table.add_row("step", str(job.step))
     numbers = [f"loss {job.loss}"] if job.loss else []
     numbers += [f"eval loss {job.eval_loss}"] if job.eval_loss else []
     numbers += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
     if numbers:
-        table.add_row("training", _dotted(numbers))
+        table.add_row("training", _join_with_dots(numbers))
     if job.attempt and (job.state != "Pending" or job.step):
         start = ""
         if job.restored:
             start = f", from checkpoint {job.restored}"
-        elif job.released and not job.scripted:
+        elif job.ranks_started and not job.custom_script:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
-    if not job.watchdog and not job.over:
+    if not job.watchdog and not job.is_finished:
         table.add_row("watchdog", Text("off: the first failure fails the job", "yellow"))
     if job.restarts:
         split = f"{job.restarts_after_failures} after failures, {job.disruptions} after disruptions"
         table.add_row("restarts", f"{job.restarts} ({split})")
-    if share := ettr(job.ettr, job.ettr_last_hour):
-        table.add_row("ETTR", f"{share}{f', {job.lost_steps:,} steps lost' if job.lost_steps else ''}")
-    for node in job.keeps_off:
+    if ratio := format_ettr(job.ettr, job.ettr_last_hour):
+        table.add_row("ETTR", f"{ratio}{f', {job.lost_steps:,} steps lost' if job.lost_steps else ''}")
+    for node in job.excluded_nodes:
         table.add_row("excluded", Text(f"node {node}"))
     checkpoints = []
     if job.last_committed:
-        checkpoints.append(_checkpoint(job.last_committed, "S3", now))
+        checkpoints.append(_format_checkpoint(job.last_committed, "S3", now))
     if job.last_checkpoint and job.last_checkpoint.tier == Tier.MEMORY:
-        checkpoints.insert(0, _checkpoint(job.last_checkpoint, "memory", now))
+        checkpoints.insert(0, _format_checkpoint(job.last_checkpoint, "memory", now))
     if checkpoints:
-        table.add_row("checkpoints", _dotted(checkpoints))
+        table.add_row("checkpoints", _join_with_dots(checkpoints))
     return table
 
 
-def _progress(job: Snapshot, total: int) -> Table:
+def _render_progress(job: JobSummary, total: int) -> Table:
     bar = ProgressBar(
         total=total,
         completed=min(job.step, total),
@@ -138,28 +146,30 @@ def _progress(job: Snapshot, total: int) -> Table:
         complete_style="red" if job.state == "Failed" else "green",
         finished_style="green",
     )
-    to_go = f"{duration(job.eta_seconds)} remaining" if job.eta_seconds is not None and not job.over else ""
+    remaining = (
+        f"{format_duration(job.eta_seconds)} remaining" if job.eta_seconds is not None and not job.is_finished else ""
+    )
     row = Table.grid(padding=(0, 2))
-    row.add_row(_step(job), bar, f"{100 * job.step // total} %", Text(to_go, "dim"))
+    row.add_row(_format_step(job), bar, f"{100 * job.step // total} %", Text(remaining, "dim"))
     return row
 
 
-def _step(job: Snapshot) -> str:
-    if job.scripted and not job.step:
+def _format_step(job: JobSummary) -> str:
+    if job.custom_script and not job.step:
         return ""
     return f"{job.step:,} of {job.total_steps:,}" if job.total_steps else f"{job.step:,}"
 
 
-def _dotted(parts: Iterable[str]) -> Text:
+def _join_with_dots(parts: Iterable[str]) -> Text:
     return Text("  ·  ").join(Text(part) for part in parts)
 
 
-def _checkpoint(checkpoint: Checkpoint, tier: str, now: datetime) -> str:
-    age = f", {duration((now - checkpoint.at).total_seconds())} ago" if checkpoint.at else ""
+def _format_checkpoint(checkpoint: Checkpoint, tier: str, now: datetime) -> str:
+    age = f", {format_duration((now - checkpoint.at).total_seconds())} ago" if checkpoint.at else ""
     return f"{tier} {checkpoint.step}.a{checkpoint.attempt}{age}"
 
 
-def _pods(job: Snapshot, now: datetime) -> Table:
+def _render_pods(job: JobSummary, now: datetime) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading, justify in (("SLOT", "right"), ("POD", "left"), ("NODE", "left"), ("PHASE", "left")):
         table.add_column(heading, justify=justify, overflow="fold")  # type: ignore[arg-type]
@@ -168,8 +178,8 @@ def _pods(job: Snapshot, now: datetime) -> Table:
     # If the list is truncated, show the pods that are not running first.
     shown = sorted(job.pods, key=lambda pod: (pod.phase == "Running", pod.slot))[:MAX_PODS]
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
-        age = duration((now - pod.created).total_seconds()) if pod.created else ""
-        style = "green" if pod.phase == "Running" else COLOURS.get(pod.phase, "yellow")
+        age = format_duration((now - pod.created).total_seconds()) if pod.created else ""
+        style = "green" if pod.phase == "Running" else STATE_COLORS.get(pod.phase, "yellow")
         table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", Text(pod.phase, style), str(pod.restarts), age)
     if len(job.pods) > len(shown):
         hidden = Counter(pod.phase for pod in job.pods if pod not in shown)
@@ -177,28 +187,28 @@ def _pods(job: Snapshot, now: datetime) -> Table:
     return table
 
 
-def _advice(job: Snapshot, now: datetime, options: str) -> list[RenderableType]:
+def _render_advice(job: JobSummary, now: datetime, options: str) -> list[RenderableType]:
     """Render the active warnings, the last failure and a suggested next command."""
     warnings = [warning for warning in job.warnings if warning.kind != job.reason and job.state != "Complete"]
-    troubles, failure = _troubles(warnings, job.last_failure, job.over, now), job.last_failure
+    problems, failure = _render_problems(warnings, job.last_failure, job.is_finished, now), job.last_failure
     # Take the command's node and rank from the condition or failure with the same reason. Others may concern other nodes.
-    places = {failure.reason: (failure.node, failure.rank)} if failure else {}
-    places |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
-    step = find_remediation(job.reason, job.namespace, job.name, *places.get(job.reason, (None, None)))
+    locations = {failure.reason: (failure.node, failure.rank)} if failure else {}
+    locations |= {warning.kind: (warning.node, warning.rank) for warning in job.warnings}
+    remediation = find_remediation(job.reason, job.namespace, job.name, *locations.get(job.reason, (None, None)))
     for warning in warnings:
-        step = step or find_remediation(warning.kind, job.namespace, job.name, warning.node, warning.rank)
-    if step is None and failure and job.state != "Complete":
-        step = find_remediation(failure.reason, job.namespace, job.name, failure.node, failure.rank)
+        remediation = remediation or find_remediation(warning.kind, job.namespace, job.name, warning.node, warning.rank)
+    if remediation is None and failure and job.state != "Complete":
+        remediation = find_remediation(failure.reason, job.namespace, job.name, failure.node, failure.rank)
     parts: list[RenderableType] = []
-    if troubles.row_count or step:
+    if problems.row_count or remediation:
         parts.append(Text())
-    if troubles.row_count:
-        parts.append(troubles)
-    if step:  # Do not wrap the command, so that it can be copied.
+    if problems.row_count:
+        parts.append(problems)
+    if remediation:  # Do not wrap the command, so that it can be copied.
         parts.append(
             Text.assemble(
                 ("next".ljust(LABEL_WIDTH + 2), "dim"),
-                (str(step.with_options(options)), "bold cyan"),
+                (str(remediation.with_options(options)), "bold cyan"),
                 no_wrap=True,
                 overflow="ignore",
             )
@@ -206,26 +216,28 @@ def _advice(job: Snapshot, now: datetime, options: str) -> list[RenderableType]:
     return parts
 
 
-def _troubles(warnings: Iterable[Warned], failure: Failure | None, over: bool, now: datetime) -> Table:
+def _render_problems(
+    warnings: Iterable[WarningCondition], failure: Failure | None, finished: bool, now: datetime
+) -> Table:
     table = Table.grid(padding=(0, 2))
     table.add_column(style="dim", width=LABEL_WIDTH)
     table.add_column()
     for warning in warnings:
-        since = f", for {duration((now - warning.since).total_seconds())}" if warning.since else ""
+        since = f", for {format_duration((now - warning.since).total_seconds())}" if warning.since else ""
         table.add_row("warning", Text.assemble((warning.kind, "bold yellow"), (since, "dim")))
-        table.add_row("", _sentence(warning.message))
+        table.add_row("", _ensure_period(warning.message))
     if failure:
-        when = f", {duration((now - failure.at).total_seconds())} ago" if failure.at else ""
-        well = failure.recovered_seconds is not None
-        title = Text.assemble((failure.reason, "yellow" if well or not over else "bold red"), (when, "dim"))
+        when = f", {format_duration((now - failure.at).total_seconds())} ago" if failure.at else ""
+        recovered = failure.recovered_seconds is not None
+        title = Text.assemble((failure.reason, "yellow" if recovered or not finished else "bold red"), (when, "dim"))
         if failure.recovered_seconds is not None:
-            title.append(f", recovered in {duration(failure.recovered_seconds)}", style="green")
+            title.append(f", recovered in {format_duration(failure.recovered_seconds)}", style="green")
         table.add_row("failure", title)
-        table.add_row("", _sentence(failure.message))
+        table.add_row("", _ensure_period(failure.message))
     return table
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration with at most two units, such as 42s, 3m 05s, 2h 10m or 3d 4h."""
     total = max(int(seconds), 0)
     for size, unit, small, small_unit in ((86400, "d", 3600, "h"), (3600, "h", 60, "m"), (60, "m", 1, "s")):

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.messages import Diagnostics, Report, Stack
-from ciuic_cli.commands.diagnostics import printing, slots
+from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
 from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, inspect_ranks
@@ -276,8 +276,8 @@ async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, t
     environment = os.environ | {"CIUIC_SCRATCH_PATH": str(agent.scratch)}
 
     def newest() -> dict[str, Any]:
-        said = subprocess.run(printing(running.attempt), env=environment, capture_output=True)
-        return slots({"pod.json": said.stdout})[0]["ranks"][0] if said.returncode == 0 else {}
+        said = subprocess.run(build_read_command(running.attempt), env=environment, capture_output=True)
+        return parse_diagnostics({"pod.json": said.stdout})[0]["ranks"][0] if said.returncode == 0 else {}
 
     assert newest() == {}
     await evidence(hub, running)

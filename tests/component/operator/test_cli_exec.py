@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from kubernetes import client
 
-from ciuic_cli.client.kube import AT_ONCE, Cluster
+from ciuic_cli.client.kube import MAX_CONCURRENCY, Cluster
 from tests.support.kube_objects import job_body
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import GUARD_SECONDS
@@ -37,9 +37,9 @@ async def test_each_pod_gives_its_own_answer(monkeypatch: pytest.MonkeyPatch) ->
     try:
         await web.TCPSite(runner, "127.0.0.1", port).start()
         cluster = Cluster(client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")), "x")
-        pods = [f"tiny-{slot}-0" for slot in range(4 * AT_ONCE)]
-        answers = await asyncio.to_thread(cluster.execute_in, pods, ("true",))
-        assert await asyncio.to_thread(cluster.pods, job_body()) == [], "other calls go on as before"
+        pods = [f"tiny-{slot}-0" for slot in range(4 * MAX_CONCURRENCY)]
+        answers = await asyncio.to_thread(cluster.execute_in_pods, pods, ("true",))
+        assert await asyncio.to_thread(cluster.list_pods, job_body()) == [], "other calls go on as before"
     finally:
         await runner.cleanup()
     assert answers == {pod: (0, pod) for pod in pods}

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 
 from ciuic_cli import __main__ as main
 from ciuic_cli.client.kube import Cluster
-from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from tests.support import ROOT
-from tests.unit.cli.recordings import load, update_status
+from tests.unit.cli.recordings import load_recording, update_status
 
 
 class FakeApi:
@@ -56,7 +56,7 @@ PODS = "/api/v1/namespaces/x/pods"
 
 
 def responses(name: str, **status: Any) -> dict[str, tuple[int, Any]]:
-    data = load(name)
+    data = load_recording(name)
     job = copy.deepcopy(data["job"])
     update_status(job, **status)
     return {
@@ -88,7 +88,7 @@ def test_forbidden_exec_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         raise client.ApiException(reason=reason)
 
     monkeypatch.setattr(stream, "stream", refuse)
-    with pytest.raises(Refused) as refusal:
+    with pytest.raises(ApiRejectedError) as refusal:
         Cluster(client.ApiClient(client.Configuration()), "x").execute("tiny-0-0", ("true",), 1.0)
     assert str(refusal.value) == "the API server refused to run a command in pod tiny-0-0: you can not create pods/exec"
 
@@ -138,7 +138,7 @@ def test_suspend_and_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.exit_code == 0 and result.stdout == "Job tiny will stop gracefully and release its nodes.\n"
     _, _, parts = api.requests[-1]
     assert parts["body"]["spec"] == {"runPolicy": {"suspend": True}}
-    assert parts["body"]["metadata"]["uid"] == load("running")["job"]["metadata"]["uid"]
+    assert parts["body"]["metadata"]["uid"] == load_recording("running")["job"]["metadata"]["uid"]
     requests = len(api.requests)
     assert run(monkeypatch, api, "resume", "tiny").stdout == "Job tiny is not suspended.\n"
     assert [method for method, _, _ in api.requests[requests:]] == ["GET"]
@@ -156,7 +156,7 @@ def test_restart_sets_the_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.exit_code == 0 and result.stdout == "Restarting the ranks of tiny.\n"
     _, _, parts = api.requests[-1]
     assert "spec" not in parts["body"]
-    assert parts["body"]["metadata"]["uid"] == load("running")["job"]["metadata"]["uid"]
+    assert parts["body"]["metadata"]["uid"] == load_recording("running")["job"]["metadata"]["uid"]
     assert list(parts["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
 
 
@@ -308,7 +308,7 @@ def test_diagnostics_show_an_ongoing_stall(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(Cluster, "execute", execute)
     message = "no rank has moved for 700 s; the watchdog's mode for hangs is Notify, nothing is restarted"
-    failed = load("restarting")["job"]["status"]["lastFailure"]
+    failed = load_recording("restarting")["job"]["status"]["lastFailure"]
     stalled = FakeApi(responses("running", reason="Stalled", message=message, attempt=7, lastFailure=failed))
     early = run(monkeypatch, stalled, "diagnostics", "tiny")
     assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
@@ -330,7 +330,7 @@ def test_missing_diagnostics_are_explained(monkeypatch: pytest.MonkeyPatch) -> N
         assert error.endswith(f"; `kubectl deepseek logs {name} -n x --rank all` shows the ranks' output")
 
     def refuse(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        raise Refused(f"the API server refused to run a command in pod {pod}: Forbidden")
+        raise ApiRejectedError(f"the API server refused to run a command in pod {pod}: Forbidden")
 
     monkeypatch.setattr(Cluster, "execute", refuse)
     refused = run(monkeypatch, FakeApi(responses("restarting")), "diagnostics", "tiny")
@@ -393,18 +393,18 @@ def test_submit_rejects_conflicting_namespaces(monkeypatch: pytest.MonkeyPatch, 
 @pytest.mark.parametrize(
     ("routes", "error", "message"),
     [
-        ({f"GET {JOBS}": (200, {})}, NotFound, "there is no DeepSeekJob tiny in namespace x"),
-        ({}, NotFound, "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"),
-        ({f"GET {TINY}": (0, None)}, Unreachable, "the API server at https://api:6443 is unreachable"),
-        ({f"GET {TINY}": (503, {"message": "etcd is away"})}, Unreachable, "the API server failed: etcd is away"),
-        ({f"GET {TINY}": (429, {"message": "slow down"})}, Unreachable, "the API server failed: slow down"),
-        ({f"GET {TINY}": (401, {"message": "Unauthorized"})}, Refused, "does not accept your credentials; log in again"),
-        ({f"GET {TINY}": (403, {"message": "you cannot get"})}, Refused, "you cannot get"),
+        ({f"GET {JOBS}": (200, {})}, NotFoundError, "there is no DeepSeekJob tiny in namespace x"),
+        ({}, NotFoundError, "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"),
+        ({f"GET {TINY}": (0, None)}, ApiUnreachableError, "the API server at https://api:6443 is unreachable"),
+        ({f"GET {TINY}": (503, {"message": "etcd is away"})}, ApiUnreachableError, "the API server failed: etcd is away"),
+        ({f"GET {TINY}": (429, {"message": "slow down"})}, ApiUnreachableError, "the API server failed: slow down"),
+        ({f"GET {TINY}": (401, {"message": "Unauthorized"})}, ApiRejectedError, "does not accept your credentials; log in again"),
+        ({f"GET {TINY}": (403, {"message": "you cannot get"})}, ApiRejectedError, "you cannot get"),
     ],
 )  # fmt: skip
 def test_api_errors_are_translated(routes: dict[str, tuple[int, Any]], error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
-        Cluster(FakeApi(routes), "x").job("tiny")
+        Cluster(FakeApi(routes), "x").get_job("tiny")
 
 
 def test_unknown_field_with_status_500_is_a_user_error() -> None:
@@ -415,7 +415,8 @@ def test_unknown_field_with_status_500_is_a_user_error() -> None:
     )
     body = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "tiny"}}
     with pytest.raises(
-        Refused, match=r"^spec\.training\.model\.hidenSize: field not declared in schema; correct or remove it$"
+        ApiRejectedError,
+        match=r"^spec\.training\.model\.hidenSize: field not declared in schema; correct or remove it$",
     ):
         Cluster(FakeApi({f"PATCH {TINY}": (500, {"message": message})}), "x").apply(body)
 
@@ -459,8 +460,8 @@ def test_history_shows_failures_and_totals(monkeypatch: pytest.MonkeyPatch) -> N
 def test_pods_that_only_share_the_job_label_are_ignored(
     labels: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = load("running")
+    data = load_recording("running")
     genuine, foreign = data["pods"]
     foreign["metadata"]["labels"] |= labels
     monkeypatch.setattr(Cluster, "_json", lambda *_: {"items": [genuine, foreign]})
-    assert Cluster(client.ApiClient(client.Configuration()), "x").pods(data["job"]) == [genuine]
+    assert Cluster(client.ApiClient(client.Configuration()), "x").list_pods(data["job"]) == [genuine]

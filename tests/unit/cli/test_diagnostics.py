@@ -6,10 +6,17 @@ from typing import Any
 
 import pytest
 
-from ciuic_cli.commands.diagnostics import evidence_report, failures, places, slots, told, why_none
-from ciuic_cli.common.console import console
+from ciuic_cli.commands.diagnostics import (
+    explain_missing,
+    format_ranges,
+    group_stacks,
+    list_failures,
+    parse_diagnostics,
+    render_diagnostics,
+)
+from ciuic_cli.common.console import create_console
 from ciuic_cli.common.errors import CliError
-from tests.unit.cli.recordings import load
+from tests.unit.cli.recordings import load_recording
 
 FAILURE = {
     "reason": "Hang",
@@ -58,14 +65,14 @@ HUNG: list[dict[str, Any]] = [
 
 
 def render(entries: list[dict[str, Any]], nodes: int = 2) -> str:
-    screen = console(width=110, color_system=None)
+    screen = create_console(width=110, color_system=None)
     with screen.capture() as capture:
-        screen.print(evidence_report(FAILURE, entries, "s3://b/runs/tiny/evidence/a2", nodes))
+        screen.print(render_diagnostics(FAILURE, entries, "s3://b/runs/tiny/evidence/a2", nodes))
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
 def test_identical_stacks_are_grouped_with_outliers_first() -> None:
-    entries = places([entry for slot in HUNG for entry in slot["ranks"]])
+    entries = group_stacks([entry for slot in HUNG for entry in slot["ranks"]])
     assert [group.ranks for group in entries] == [(5,), (7,), (0, 1, 2, 3, 4, 6)]
     assert entries[0].frames == ("data/[b]/reader.py:7 read",)
     assert entries[2].frames[0] == "torch/distributed/distributed_c10d.py:2501 all_reduce"
@@ -119,8 +126,8 @@ def test_last_output_of_a_failed_rank_is_shown() -> None:
 
 
 def test_ranks_are_formatted_as_ranges() -> None:
-    assert told([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
-    assert told([]) == ""
+    assert format_ranges([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
+    assert format_ranges([]) == ""
 
 
 def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
@@ -130,11 +137,11 @@ def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
         for slot in (1, 0)
         for number in (10, 2)
     }
-    assert [(entry["slot"], entry["number"]) for entry in slots(stalled)] == [(0, 10), (1, 10)]
+    assert [(entry["slot"], entry["number"]) for entry in parse_diagnostics(stalled)] == [(0, 10), (1, 10)]
     ended = {"slot-00001.json": json.dumps({"slot": 1, "number": 0}).encode()}
-    assert [(entry["slot"], entry["number"]) for entry in slots(stalled | ended)] == [(1, 0)]
+    assert [(entry["slot"], entry["number"]) for entry in parse_diagnostics(stalled | ended)] == [(1, 0)]
     with pytest.raises(CliError, match=r"slot-00000\.json is not a valid diagnostics file"):
-        slots({"slot-00000.json": b"<html>"})
+        parse_diagnostics({"slot-00000.json": b"<html>"})
 
 
 @pytest.mark.parametrize(
@@ -147,10 +154,10 @@ def test_rank_failure_takes_precedence_over_the_newest_stall() -> None:
     ],
 )
 def test_missing_diagnostics_are_explained(spec: dict[str, Any], annotations: dict[str, str], explanation: str) -> None:
-    job = load("crash-loop")["job"]
+    job = load_recording("crash-loop")["job"]
     job["spec"] |= spec
     job["metadata"]["annotations"] = annotations
-    assert why_none(job, failures(job)[0]) == (
+    assert explain_missing(job, list_failures(job)[0]) == (
         "no diagnostics exist for the failure at 2026-11-30T23:34:20Z: either RankFailed produces none, or the pods have"
         f" terminated and {explanation}"
     )
@@ -158,18 +165,20 @@ def test_missing_diagnostics_are_explained(spec: dict[str, Any], annotations: di
 
 def test_job_without_failures_is_an_error() -> None:
     with pytest.raises(CliError, match="no failure has been recorded for tiny"):
-        failures(load("running")["job"])
+        list_failures(load_recording("running")["job"])
 
 
 def test_earlier_failures_with_diagnostics_are_candidates() -> None:
-    job = load("crash-loop")["job"]
+    job = load_recording("crash-loop")["job"]
     history = [
         {"reason": "RankFailed", "attempt": 3, "diagnosticsURI": "s3://b/a3/x"},
         {"reason": "Hang"},
         {"reason": "x"},
     ]
     job["status"] |= {"failureHistory": history, "lastFailure": {"reason": "PodDeleted", "attempt": 5}}
-    assert [entry["reason"] for entry in failures(job)] == ["PodDeleted", "RankFailed"]
+    assert [entry["reason"] for entry in list_failures(job)] == ["PodDeleted", "RankFailed"]
     stalled = {"type": "Stalled", "status": "True", "diagnosticsURI": "s3://b/a5/y"}
     job["status"] |= {"reason": "Stalled", "message": "stands", "attempt": 5, "conditions": [stalled]}
-    assert failures(job) == [{"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}]
+    assert list_failures(job) == [
+        {"reason": "Stalled", "message": "stands", "attempt": 5, "diagnosticsURI": "s3://b/a5/y"}
+    ]

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from ciuic_api.status.job import RECENT_FAILURES
-from ciuic_cli.common.console import console
-from ciuic_cli.views.history import ettr, history_view, totals
-from tests.unit.cli.recordings import NAMES, load, recorded, update_status
+from ciuic_cli.common.console import create_console
+from ciuic_cli.views.history import format_ettr, format_totals, render_history
+from tests.unit.cli.recordings import NAMES, load_recording, load_summary, update_status
 from tests.unit.cli.test_status import render
 
 STAGES = {"detect": 500, "decide": 0, "kill": 1040, "pods": 0, "restore": 250, "start": 4000, "firstStep": 2000}
@@ -44,11 +44,11 @@ IN_PROGRESS = {
 
 
 def render_lines(width: int = 120, **status: Any) -> list[str]:
-    job = copy.deepcopy(load("complete")["job"])
+    job = copy.deepcopy(load_recording("complete")["job"])
     update_status(job, **({"attempt": 3, "state": "Restarting"} | status))
-    screen = console(width=width, color_system=None)
+    screen = create_console(width=width, color_system=None)
     with screen.capture() as capture:
-        screen.print(history_view(job), crop=False)
+        screen.print(render_history(job), crop=False)
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
@@ -90,14 +90,14 @@ def test_recovery_column_describes_the_outcome(entry: dict[str, Any], status: di
 
 
 def test_custom_script_has_no_lost_steps() -> None:
-    job = copy.deepcopy(load("complete")["job"])
+    job = copy.deepcopy(load_recording("complete")["job"])
     job["spec"]["command"] = ["python", "own.py"]
     job["status"]["failureHistory"] = [
         {name: value for name, value in RECOVERED.items() if name not in ("restored", "tier")}
     ]
-    screen = console(width=120, color_system=None)
+    screen = create_console(width=120, color_system=None)
     with screen.capture() as capture:
-        screen.print(history_view(job), crop=False)
+        screen.print(render_history(job), crop=False)
     assert "script restarted" in capture.get() and "steps lost" not in capture.get()
 
 
@@ -118,20 +118,20 @@ def test_truncated_history_is_indicated() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_entries_without_stages_can_be_rendered(name: str) -> None:
-    job = load(name)["job"]
-    screen = console(width=100, color_system=None)
+    job = load_recording(name)["job"]
+    screen = create_console(width=100, color_system=None)
     with screen.capture() as capture:
-        screen.print(history_view(job))
+        screen.print(render_history(job))
     text = capture.get()
     assert ("no failures" in text) == (not job["status"].get("failureHistory"))
-    assert totals(job["status"], scripted="command" in job["spec"]) in " ".join(text.split("\n"))
+    assert format_totals(job["status"], custom_script="command" in job["spec"]) in " ".join(text.split("\n"))
 
 
 def test_status_shows_ettr() -> None:
-    text = render(recorded("complete", ettr="0.973", ettrLastHour="1.000", lostSteps=7))
+    text = render(load_summary("complete", ettr="0.973", ettrLastHour="1.000", lostSteps=7))
     assert "ETTR         97.3 % (last hour 100.0 %), 7 steps lost" in text
-    assert "ETTR" not in render(recorded("complete"))
+    assert "ETTR" not in render(load_summary("complete"))
 
 
 def test_ettr_is_formatted_as_a_percentage() -> None:
-    assert (ettr(None, None), ettr("0.5", None)) == ("", "50.0 %")
+    assert (format_ettr(None, None), format_ettr("0.5", None)) == ("", "50.0 %")

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from ciuic_cli.client.job_summary import Snapshot, snapshot
-from ciuic_cli.commands.logs import followed, select
-from ciuic_cli.commands.logs import recorded as read_existing_lines
-from ciuic_cli.common.errors import CliError, NotFound, Refused, Unreachable
-from tests.unit.cli.recordings import recorded
+from ciuic_cli.client.job_summary import JobSummary, summarize_job
+from ciuic_cli.commands.logs import follow_lines, parse_selection
+from ciuic_cli.commands.logs import read_existing_lines as read_existing_lines
+from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
+from tests.unit.cli.recordings import load_summary
 
 LOG = {
     "tiny-0-0": ["[agent] slot 0 of 2", "[rank 0] step 1", "[rank 1] step 1", "[rank 0] step 2", "[rank 10] no"],
@@ -22,15 +22,15 @@ LOG = {
 
 def lines(pod: str, previous: bool = False, tail: int | None = None, follow: bool = False) -> Iterator[str]:
     if previous:
-        raise NotFound("gone")
+        raise NotFoundError("gone")
     yield from LOG[pod][-tail:] if tail else LOG[pod]
 
 
-JOB = recorded("complete", spec={"ranksPerNode": 2})
+JOB = load_summary("complete", spec={"ranksPerNode": 2})
 
 
-def read_logs(rank: str, job: Snapshot = JOB, tail: int | None = None) -> list[str]:
-    return list(read_existing_lines(job, select(job, rank), lines, tail))
+def read_logs(rank: str, job: JobSummary = JOB, tail: int | None = None) -> list[str]:
+    return list(read_existing_lines(job, parse_selection(job, rank), lines, tail))
 
 
 def test_lines_are_filtered_by_rank() -> None:
@@ -47,10 +47,10 @@ def test_all_ranks_includes_agent_lines() -> None:
 
 def test_forbidden_log_access_is_reported() -> None:
     def refuse(*_: Any, **__: Any) -> Iterator[str]:
-        raise Refused("pods/log is forbidden", code=403)
+        raise ApiRejectedError("pods/log is forbidden", code=403)
 
-    with pytest.raises(Refused, match="pods/log is forbidden"):
-        list(read_existing_lines(JOB, select(JOB, "0"), refuse, None))
+    with pytest.raises(ApiRejectedError, match="pods/log is forbidden"):
+        list(read_existing_lines(JOB, parse_selection(JOB, "0"), refuse, None))
 
 
 def test_json_records_are_only_shown_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,21 +58,21 @@ def test_json_records_are_only_shown_on_request(monkeypatch: pytest.MonkeyPatch)
     custom = '{"kind": "mine"}'
     monkeypatch.setitem(LOG, "tiny-0-0", [f"[rank 0] {record}", "[rank 0] step 1/9", f"[rank 0] {custom}", record])
     assert read_logs("0") == ["[rank 0] step 1/9", f"[rank 0] {custom}"]
-    assert list(read_existing_lines(JOB, replace(select(JOB, "0"), records=True), lines, None)) == [record]
+    assert list(read_existing_lines(JOB, replace(parse_selection(JOB, "0"), records=True), lines, None)) == [record]
 
 
 def test_failed_selects_the_failed_rank() -> None:
-    job = recorded("crash-loop")
-    selection = select(job, "failed")
+    job = load_summary("crash-loop")
+    selection = parse_selection(job, "failed")
     assert selection.ranks == frozenset({1}) and selection.slots == frozenset({1})
-    assert selection.remark.startswith("rank 1, RankFailed: rank 1 (slot 1, pod crashing-1-1")
+    assert selection.note.startswith("rank 1, RankFailed: rank 1 (slot 1, pod crashing-1-1")
 
 
 def test_failure_without_a_rank_selects_its_slot() -> None:
-    job = recorded(
+    job = load_summary(
         "complete", lastFailure={"reason": "PodDeleted", "message": "gone", "slot": 1, "at": "2026-11-30T23:34:42Z"}
     )
-    selection = select(job, "failed")
+    selection = parse_selection(job, "failed")
     assert selection.ranks is None and selection.slots == frozenset({1})
 
 
@@ -86,17 +86,17 @@ def test_failure_without_a_rank_selects_its_slot() -> None:
 )
 def test_invalid_rank_is_rejected(rank: str, message: str) -> None:
     with pytest.raises(CliError, match=message):
-        select(JOB, rank)
+        parse_selection(JOB, rank)
 
 
 def test_failed_requires_a_failure() -> None:
     with pytest.raises(CliError, match="has had no failure; use --rank all"):
-        select(recorded("running"), "failed")
+        parse_selection(load_summary("running"), "failed")
 
 
 def test_job_without_started_pods_is_explained() -> None:
     with pytest.raises(CliError, match="job no-image has no pod with a log now; it is Pending, ImageUnavailable"):
-        read_logs("all", recorded("no-image"))
+        read_logs("all", load_summary("no-image"))
 
 
 def test_tail_counts_only_selected_lines() -> None:
@@ -112,7 +112,7 @@ def test_tail_reads_the_whole_log_if_needed(monkeypatch: pytest.MonkeyPatch) -> 
         requested_tails.append(tail)
         yield from (["[rank 1] x"] * 500 if tail else ["[rank 0] once", *["[rank 1] x"] * 500])
 
-    assert list(read_existing_lines(JOB, select(JOB, "0"), sparse, 1)) == ["[rank 0] once"]
+    assert list(read_existing_lines(JOB, parse_selection(JOB, "0"), sparse, 1)) == ["[rank 0] once"]
     assert requested_tails == [50, None]
 
 
@@ -120,10 +120,10 @@ def test_previous_container_log_comes_first() -> None:
     def restarted_log(pod: str, previous: bool = False, tail: int | None = None) -> Iterator[str]:
         yield f"[rank 0] {'first' if previous else 'second'} life"
 
-    body = recorded("complete", spec={"ranksPerNode": 2})
+    body = load_summary("complete", spec={"ranksPerNode": 2})
     pods = tuple(type(pod)(**{**vars(pod), "restarts": 1}) for pod in body.pods)
     job = type(body)(**{**vars(body), "pods": pods})
-    assert list(read_existing_lines(job, select(job, "0"), restarted_log, None)) == [
+    assert list(read_existing_lines(job, parse_selection(job, "0"), restarted_log, None)) == [
         "[rank 0] first life",
         "[rank 0] second life",
     ]
@@ -146,16 +146,16 @@ def test_follow_continues_with_a_replacement_pod() -> None:
             "status": {"phase": "Running", "containerStatuses": [state]},
         }
 
-    def poll_job() -> Snapshot:
+    def poll_job() -> JobSummary:
         finished = {"status": {"state": "Complete"}} if replaced.is_set() else {}
-        return snapshot(body | finished, [pod(1 if replaced.is_set() else 0)])
+        return summarize_job(body | finished, [pod(1 if replaced.is_set() else 0)])
 
     def stream(name: str, follow: bool = False, tail: int | None = None) -> Iterator[str]:
         assert follow
         yield f"[rank 0] in {name}"
         replaced.set()
 
-    output = list(followed(poll_job, select(poll_job(), "0"), stream, None, wait=0.01))
+    output = list(follow_lines(poll_job, parse_selection(poll_job(), "0"), stream, None, wait=0.01))
     assert output == ["[rank 0] in tiny-0-0", "[rank 0] in tiny-0-1"]
 
 
@@ -169,21 +169,21 @@ def test_follow_reopens_an_interrupted_stream() -> None:
     }
     ended = threading.Event()
 
-    def poll_job() -> Snapshot:
+    def poll_job() -> JobSummary:
         if next(polls) == 2:
-            raise Unreachable("no answer")
+            raise ApiUnreachableError("no answer")
         body = {"metadata": {"name": "tiny", "namespace": "x"}, "spec": {"nodes": 1, "ranksPerNode": 1}}
-        return snapshot(body | {"status": {"state": "Complete" if ended.is_set() else "Running"}}, [pod])
+        return summarize_job(body | {"status": {"state": "Complete" if ended.is_set() else "Running"}}, [pod])
 
     def stream(name: str, follow: bool = False, tail: int | None = None) -> Iterator[str]:
         number = next(streams)
         if number == 0:
-            raise Unreachable("no answer")
+            raise ApiUnreachableError("no answer")
         yield f"[rank 0] stream {number} from {tail}"
         if number == 3:
             ended.set()
         else:
-            raise Unreachable("it broke off")
+            raise ApiUnreachableError("it broke off")
 
-    output = list(followed(poll_job, select(poll_job(), "0"), stream, 5, wait=0.01))
+    output = list(follow_lines(poll_job, parse_selection(poll_job(), "0"), stream, 5, wait=0.01))
     assert output == ["[rank 0] stream 1 from 5", "[rank 0] stream 2 from 0", "[rank 0] stream 3 from 0"]

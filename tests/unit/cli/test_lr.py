@@ -19,7 +19,7 @@ from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.views.lr_plot import render_image, render_terminal
-from ciuic_cli.views.lr_series import plan
+from ciuic_cli.views.lr_series import build_chart
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "deploy/examples/deepseekjob.yaml"
@@ -44,22 +44,22 @@ def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
 
 def test_series_match_the_trainer_rates() -> None:
     config = training(warmup="LayerWise", warmupSteps=40, schedule="QuarterCosine")
-    chart = plan(config, points=100)
+    chart = build_chart(config, points=100)
     assert [series.label for series in chart.series] == ["layer 1", "layer 3", "layer 4"]
     for series, warmup in zip(chart.series, (10, 30, 40), strict=True):
         for step, value in zip(chart.steps, series.values, strict=True):
             assert value == compute_learning_rate(config.learning_rate, step, 100, warmup)
-    assert chart.at(20) == pytest.approx((chart.series[0].values[chart.steps.index(20)], 20 / 30, 20 / 40))
+    assert chart.rates_at(20) == pytest.approx((chart.series[0].values[chart.steps.index(20)], 20 / 30, 20 / 40))
 
 
 def test_plateau_minimum_is_plotted() -> None:
-    chart = plan(training(reduceOnPlateau={"floor": 0.25}), points=100)
-    assert chart.at(50)[1] == chart.at(50)[0] * 0.25
+    chart = build_chart(training(reduceOnPlateau={"floor": 0.25}), points=100)
+    assert chart.rates_at(50)[1] == chart.rates_at(50)[0] * 0.25
 
 
 @pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (1, 10), (2, 1), (10**9, 10**9), (5, 100)])
 def test_extreme_step_counts_can_be_plotted(steps: int, warmup: int) -> None:
-    chart = plan(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
+    chart = build_chart(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
     assert chart.steps[0] == 1 and chart.steps[-1] == steps
     assert render_terminal(chart, 60, 10).plain and render_image(chart, "svg") and render_image(chart, "png")
 
@@ -67,7 +67,7 @@ def test_extreme_step_counts_can_be_plotted(steps: int, warmup: int) -> None:
 def test_terminal_plot_follows_the_schedule() -> None:
     """A schedule that only falls has its highest dots on the left and its lowest on the right."""
     config = training(warmupSteps=0, minRatio=0)
-    lines = render_terminal(plan(config, points=100), columns=50, rows=12).plain.splitlines()
+    lines = render_terminal(build_chart(config, points=100), columns=50, rows=12).plain.splitlines()
     rows = [line[9:49] for line in lines[1:9]]  # Remove the frame and the tick labels.
     heights = [next(row for row in range(8) if rows[row][column] != " ") for column in range(40)]
     assert heights == sorted(heights) and heights[0] == 0 and heights[-1] == 7
@@ -89,7 +89,7 @@ def test_image_files_contain_the_curve(tmp_path: Path) -> None:
 
 
 def test_svg_is_reproducible_and_labels_every_series() -> None:
-    chart = plan(training(warmup="LayerWise", warmupSteps=40), points=100)
+    chart = build_chart(training(warmup="LayerWise", warmupSteps=40), points=100)
     svg = render_image(chart, "svg")
     assert svg == render_image(chart, "svg")
     assert all(series.label.encode() in svg for series in chart.series)

@@ -4,21 +4,23 @@ from datetime import timedelta
 
 import pytest
 
-from ciuic_cli.client.job_summary import Snapshot, snapshot
-from ciuic_cli.common.console import console
-from ciuic_cli.views.status import MAX_PODS, duration, job_line, job_list, job_view
-from tests.unit.cli.recordings import NAMES, NOW, load, recorded
+from ciuic_cli.client.job_summary import JobSummary, summarize_job
+from ciuic_cli.common.console import create_console
+from ciuic_cli.views.status import MAX_PODS, format_duration, format_job_line, render_job, render_job_list
+from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
 
 
-def render(job: Snapshot, width: int = 100) -> str:
-    screen = console(width=width, color_system=None, force_terminal=False)
+def render(job: JobSummary, width: int = 100) -> str:
+    screen = create_console(width=width, color_system=None, force_terminal=False)
     with screen.capture() as capture:
-        screen.print(job_view(job, NOW), crop=False)
+        screen.print(render_job(job, NOW), crop=False)
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
 def test_running_job_shows_progress() -> None:
-    text = render(recorded("running", step=43, loss="4.8121", evalLoss="4.9003", tokensPerSecond=2153, etaSeconds=74))
+    text = render(
+        load_summary("running", step=43, loss="4.8121", evalLoss="4.9003", tokensPerSecond=2153, etaSeconds=74)
+    )
     lines = text.splitlines()
     assert lines[0].startswith("tiny  Running  Training  for ")
     assert lines[1] == "all 2 ranks train, attempt 1."
@@ -31,16 +33,16 @@ def test_running_job_shows_progress() -> None:
 def test_cropped_view_shows_advice_before_pods() -> None:
     lines = []
     for cropped in (True, False):
-        screen = console(width=100, color_system=None, force_terminal=False)
+        screen = create_console(width=100, color_system=None, force_terminal=False)
         with screen.capture() as capture:
-            screen.print(job_view(recorded("crash-loop"), NOW, cropped=cropped), crop=False)
+            screen.print(render_job(load_summary("crash-loop"), NOW, cropped=cropped), crop=False)
         text = capture.get()
         lines.append(text.index("next ") < text.index("POD"))
     assert lines == [True, False]
 
 
 def test_completed_job_shows_its_recovery() -> None:
-    text = render(recorded("complete"), width=140)
+    text = render(load_summary("complete"), width=140)
     assert "Complete  Completed  took 1m 07s" in text
     assert "120 of 120" in text and "100 %" in text and "remaining" not in text
     assert "attempt      2, from checkpoint 55.a1" in text
@@ -52,13 +54,13 @@ def test_completed_job_shows_its_recovery() -> None:
 
 
 def test_restarting_job_suggests_diagnostics() -> None:
-    text = render(recorded("restarting"))
+    text = render(load_summary("restarting"))
     assert "Restarting  RankKilled" in text and "recovered" not in text
     assert "next         kubectl deepseek diagnostics tiny -n cli-rec" in text
 
 
 def test_failed_job_suggests_logs() -> None:
-    text = render(recorded("crash-loop"))
+    text = render(load_summary("crash-loop"))
     assert "crashing  Failed  CrashLoop  took 20s" in text
     assert "failure      RankFailed, " in text
     assert text.splitlines()[-1] == "next         kubectl deepseek logs crashing -n cli-rec --rank failed --tail 40"
@@ -66,18 +68,18 @@ def test_failed_job_suggests_logs() -> None:
 
 def test_rank_output_is_not_treated_as_markup() -> None:
     message = "[rank1]: ValueError: [/b] is no :fire: [/usr/lib/x.py]"
-    body = load("crash-loop")["job"]
+    body = load_recording("crash-loop")["job"]
     body["status"]["message"] = message
     body["status"]["lastFailure"]["message"] = message
-    assert render(snapshot(body, []), width=160).count(message) == 2
+    assert render(summarize_job(body, []), width=160).count(message) == 2
 
 
 def test_excluded_nodes_are_shown_with_the_reason() -> None:
-    body = load("running")["job"]
+    body = load_recording("running")["job"]
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
     failed = {"message": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
     body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
-    text = render(snapshot(body, []), width=160)
+    text = render(summarize_job(body, []), width=160)
     assert "excluded     node node7, on request" in text
     assert (
         "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 failures in a row, RankKilled of attempt 2 the last"
@@ -90,38 +92,38 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
 
 
 def test_start_step_is_hidden_until_ranks_start() -> None:
-    body = load("running")["job"]
+    body = load_recording("running")["job"]
     body["status"]["internal"]["ranksStarted"] = False
-    assert "from step 0" not in render(snapshot(body, []))
+    assert "from step 0" not in render(summarize_job(body, []))
 
 
 def test_suspended_job_shows_time_since_suspension() -> None:
     since = (NOW - timedelta(minutes=3)).isoformat().replace("+00:00", "Z")
-    text = render(recorded("running", state="Suspended", reason="Suspended", stateSince=since))
+    text = render(load_summary("running", state="Suspended", reason="Suspended", stateSince=since))
     assert text.splitlines()[0] == "tiny  Suspended  Suspended  for 3m 00s"
 
 
 def test_custom_script_without_progress_hides_steps() -> None:
-    body = load("running")["job"]
+    body = load_recording("running")["job"]
     body["spec"] = {"nodes": 2, "command": ["python", "x.py"]}
     body["status"] = {"state": "Running", "reason": "Training", "message": "all 2 ranks train", "attempt": 3}
     body["metadata"]["labels"] = {}
-    job = snapshot(body, [])
+    job = summarize_job(body, [])
     text = render(job)
     assert "step" not in text and "attempt      3" in text.splitlines()
     assert "watchdog     off: the first failure fails the job" in text
-    assert "attempt 3" in job_line(job) and "step" not in job_line(job)
+    assert "attempt 3" in format_job_line(job) and "step" not in format_job_line(job)
 
 
 def test_warning_conditions_are_shown() -> None:
     message = "the agents of tiny-0-0 look for another installation of the operator at elsewhere:9443"
     at = "2026-11-30T23:34:12Z"
     condition = {"type": "OperatorMismatch", "status": "True", "message": message, "lastTransitionTime": at}
-    text = render(recorded("running", conditions=[condition]))
+    text = render(load_summary("running", conditions=[condition]))
     assert "warning      OperatorMismatch, for 1m 00s" in text and f"{message}." in text
     assert "next         kubectl deepseek suspend tiny -n cli-rec" in text
-    assert "warning" not in render(recorded("running", conditions=[condition | {"status": "False"}]))
-    assert "warning" not in render(recorded("running", conditions=[condition | {"type": "Running"}]))
+    assert "warning" not in render(load_summary("running", conditions=[condition | {"status": "False"}]))
+    assert "warning" not in render(load_summary("running", conditions=[condition | {"type": "Running"}]))
 
 
 @pytest.mark.parametrize(
@@ -139,39 +141,39 @@ def test_warning_conditions_are_shown() -> None:
 )
 def test_command_for_a_warning_uses_its_node_or_rank(kind: str, location: dict[str, object], command: str) -> None:
     condition = {"type": kind, "status": "True", "message": "m", **location}
-    assert render(recorded("running", conditions=[condition])).splitlines()[-1] == f"next         {command}"
+    assert render(load_summary("running", conditions=[condition])).splitlines()[-1] == f"next         {command}"
 
 
 def test_command_for_a_state_uses_the_matching_node() -> None:
     lost = {"reason": "NodeLost", "message": "m", "slot": 1, "node": "node8", "at": "2026-11-30T23:34:12Z"}
-    text = render(recorded("restarting", reason="NodeLost", lastFailure=lost))
+    text = render(load_summary("restarting", reason="NodeLost", lastFailure=lost))
     assert text.splitlines()[-1] == "next         kubectl describe node node8"
     broken = {"type": "GpuFault", "status": "True", "message": "m", "slot": 0, "node": "node3"}
-    text = render(recorded("restarting", reason="GpuFault", lastFailure=lost, conditions=[broken]))
+    text = render(load_summary("restarting", reason="GpuFault", lastFailure=lost, conditions=[broken]))
     assert text.splitlines()[-1] == "next         kubectl describe node node3", "not that of the failure before"
 
 
 def test_pod_waiting_reason_is_shown() -> None:
-    text = render(recorded("no-image"))
+    text = render(load_summary("no-image"))
     row = next(line for line in text.splitlines() if "no-image-0-0" in line and "node1" in line)
     assert row.split()[:4] == ["0", "no-image-0-0", "node1", "ErrImagePull"]
     assert "next         kubectl -n cli-rec describe pods -l ciuic.io/job=no-image" in text
 
 
 def test_the_command_is_not_wrapped() -> None:
-    text = render(recorded("running", state="Suspended", reason="Suspended"), width=40)
+    text = render(load_summary("running", state="Suspended", reason="Suspended"), width=40)
     assert text.splitlines()[-1] == "next         kubectl deepseek resume tiny -n cli-rec"
 
 
 def test_job_without_status_is_pending() -> None:
-    body = load("running")["job"]
+    body = load_recording("running")["job"]
     del body["status"]
-    text = render(snapshot(body, []))
+    text = render(summarize_job(body, []))
     assert text.splitlines() == ["tiny  Pending", "The operator has not processed this job yet."]
 
 
 def test_truncated_pod_list_keeps_unhealthy_pods() -> None:
-    body, pod = load("running")["job"], load("running")["pods"][0]
+    body, pod = load_recording("running")["job"], load_recording("running")["pods"][0]
     pods = []
     for slot in range(40):
         labels = pod["metadata"]["labels"] | {"ciuic.io/slot": str(slot)}
@@ -181,19 +183,19 @@ def test_truncated_pod_list_keeps_unhealthy_pods() -> None:
                 {"name": "trainer", "restartCount": 0, "state": {"waiting": {"reason": "ImagePullBackOff"}}}
             ]}}  # fmt: skip
         pods.append(slot_pod)
-    text = render(snapshot(body, pods))
+    text = render(summarize_job(body, pods))
     assert "tiny-37-0" in text and "ImagePullBackOff" in text
     assert f"and {40 - MAX_PODS} more Running" in text
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_every_recording_fits_a_narrow_terminal(name: str) -> None:
-    for line in render(recorded(name), width=80).splitlines():
+    for line in render(load_summary(name), width=80).splitlines():
         assert len(line) <= 80 or line.startswith("next")
 
 
 def test_piped_status_is_one_line() -> None:
-    line = job_line(recorded("complete", tokensPerSecond=4602))
+    line = format_job_line(load_summary("complete", tokensPerSecond=4602))
     assert line == (
         "Complete    Completed  step 120 of 120  loss 4.6201  4,602 tokens/s  attempt 2  restarts 1"
         "  (all 2 ranks ended well; the last checkpoint is step 120)"
@@ -201,9 +203,9 @@ def test_piped_status_is_one_line() -> None:
 
 
 def test_job_list_has_one_row_per_job() -> None:
-    screen = console(width=100, color_system=None)
+    screen = create_console(width=100, color_system=None)
     with screen.capture() as capture:
-        screen.print(job_list([recorded("complete"), recorded("crash-loop")], NOW))
+        screen.print(render_job_list([load_summary("complete"), load_summary("crash-loop")], NOW))
     heading, first, second = (line.split() for line in capture.get().splitlines())
     assert heading == ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS"]
     assert first[:3] == ["tiny", "Complete", "Completed"] and first[-1] == "4.6201"
@@ -215,15 +217,15 @@ def test_job_list_has_one_row_per_job() -> None:
     [(0, "0s"), (59.9, "59s"), (60, "1m 00s"), (185, "3m 05s"), (7800, "2h 10m"), (273600, "3d 4h"), (-3, "0s")],
 )
 def test_durations_use_at_most_two_units(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 def test_pod_phase_uses_the_most_specific_reason() -> None:
-    body, pod = load("running")["job"], load("running")["pods"][0]
+    body, pod = load_recording("running")["job"], load_recording("running")["pods"][0]
 
     def phase(metadata: dict[str, str] | None = None, **status: object) -> str:
         changed = {**pod, "metadata": {**pod["metadata"], **(metadata or {})}, "status": status or pod["status"]}
-        return snapshot(body, [changed]).pods[0].phase
+        return summarize_job(body, [changed]).pods[0].phase
 
     assert phase() == "Running"
     assert phase({"deletionTimestamp": "2026-11-30T23:00:00Z"}) == "Terminating"
@@ -234,4 +236,4 @@ def test_pod_phase_uses_the_most_specific_reason() -> None:
 
 
 def test_unknown_reason_is_shown_as_it_is() -> None:
-    assert "NewName" in render(recorded("crash-loop", reason="NewName"))
+    assert "NewName" in render(load_summary("crash-loop", reason="NewName"))

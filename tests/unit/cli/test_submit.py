@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from ciuic_api.spec.loader import load_documents
-from ciuic_cli.commands.submit import explain, memory, read, training
-from ciuic_cli.common.errors import CliError, Refused
+from ciuic_cli.commands.submit import describe_memory, explain_rejection, parse_submission, resolve_training
+from ciuic_cli.common.errors import ApiRejectedError, CliError
 from tests.support import ROOT
 
 JOB: dict[str, Any] = {
@@ -32,13 +32,13 @@ def make_job(**spec: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("file", ["deepseekjob.yaml", "tiny.yaml", "own-script.yaml", "accelerate.yaml"])
 def test_the_examples_pass_without_a_warning(file: str) -> None:
-    submission = read((ROOT / "deploy/examples" / file).read_text(), file)
+    submission = parse_submission((ROOT / "deploy/examples" / file).read_text(), file)
     assert submission.warnings == () and len(submission.jobs) == 1
 
 
 def test_numbers_are_read_as_kubectl_reads_them() -> None:
     written = to_yaml(make_job(training={"steps": "S", "learningRate": {"peak": "P"}, "seed": 7}))
-    (job,) = read(written.replace("steps: S", "steps: 1e5").replace("peak: P", "peak: 4e-4"), "f").jobs
+    (job,) = parse_submission(written.replace("steps: S", "steps: 1e5").replace("peak: P", "peak: 4e-4"), "f").jobs
     assert job["spec"]["training"] == {"steps": 100_000, "learningRate": {"peak": 0.0004}, "seed": 7}
     assert isinstance(job["spec"]["training"]["steps"], int)
 
@@ -62,7 +62,7 @@ def test_yaml_values_are_parsed_like_kubectl(written: str, value: object) -> Non
 
 
 def test_memory_estimate_with_auto_is_a_lower_bound() -> None:
-    message = memory(make_job(training={"steps": 1, "microBatchSize": "auto"}))
+    message = describe_memory(make_job(training={"steps": 1, "microBatchSize": "auto"}))
     assert (
         message is not None
         and message.startswith("at least ")
@@ -72,18 +72,18 @@ def test_memory_estimate_with_auto_is_a_lower_bound() -> None:
 
 def test_out_of_range_values_skip_the_estimate_and_fail_lr() -> None:
     """`submit` leaves range errors to the API server, but `lr` has to report them itself."""
-    assert memory(JOB) is not None and memory(make_job(nodes=0)) is None
+    assert describe_memory(JOB) is not None and describe_memory(make_job(nodes=0)) is None
     with pytest.raises(CliError, match=r"training\.model\.numHiddenLayers must be from 1 to 512"):
-        training(make_job(training={"steps": 10, "model": {"numHiddenLayers": 0}}))
+        resolve_training(make_job(training={"steps": 10, "model": {"numHiddenLayers": 0}}))
 
 
 def test_model_that_is_too_large_is_rejected() -> None:
     with pytest.raises(CliError, match=r"671 billion .* GiB per rank \(weights .*; set training\.expertParallel"):
-        memory(make_job(training={"steps": 10, "model": {"preset": "DeepSeek-V3"}}))
+        describe_memory(make_job(training={"steps": 10, "model": {"preset": "DeepSeek-V3"}}))
 
 
 def test_secrets_are_applied_before_jobs() -> None:
-    assert [d["kind"] for d in read(to_yaml(JOB, SECRET), "f").documents] == ["Secret", "DeepSeekJob"]
+    assert [d["kind"] for d in parse_submission(to_yaml(JOB, SECRET), "f").documents] == ["Secret", "DeepSeekJob"]
 
 
 @pytest.mark.parametrize(
@@ -138,16 +138,16 @@ def test_secrets_are_applied_before_jobs() -> None:
 )
 def test_invalid_files_are_rejected_locally(content: str, message: str) -> None:
     with pytest.raises(CliError) as rejection:
-        read(content, "f")
+        parse_submission(content, "f")
     assert message in str(rejection.value)
 
 
 def test_all_errors_are_reported_together() -> None:
     with pytest.raises(CliError) as rejection:
-        read(to_yaml(make_job(nodes="many", accelerator="tpu")), "f")
+        parse_submission(to_yaml(make_job(nodes="many", accelerator="tpu")), "f")
     assert len(str(rejection.value).splitlines()) == 2
     with pytest.raises(CliError) as rejection:
-        read(to_yaml(make_job(training={"stepz": 10})), "f")
+        parse_submission(to_yaml(make_job(training={"stepz": 10})), "f")
     assert [line.partition("f: spec.training.")[2] for line in str(rejection.value).splitlines()] == [
         "steps is missing; see docs/api.md",
         "stepz is an unknown field; did you mean steps?",
@@ -171,24 +171,25 @@ def test_all_errors_are_reported_together() -> None:
 )
 def test_unknown_fields_produce_warnings(spec: dict[str, Any], warning: str) -> None:
     """The API server decides about unknown fields, because it may be newer than the CLI."""
-    assert read(to_yaml(make_job(**spec)), "f").warnings == (warning,)
+    assert parse_submission(to_yaml(make_job(**spec)), "f").warnings == (warning,)
 
 
 def test_type_name_from_an_older_api_server_is_replaced_by_the_value() -> None:
     causes = (("spec.nodes", 'Invalid value: "integer": nodes must be from 1 to 4096'),)
     assert (
-        explain(Refused("invalid", causes, 422), make_job(nodes=-1)) == "spec.nodes is -1: nodes must be from 1 to 4096"
+        explain_rejection(ApiRejectedError("invalid", causes, 422), make_job(nodes=-1))
+        == "spec.nodes is -1: nodes must be from 1 to 4096"
     )
 
 
 def test_label_without_the_webhook_is_explained() -> None:
     body = {**JOB, "metadata": {"name": "tiny", "labels": {"ciuic.io/checkpoint-path": "s3://my-bucket/ckpts"}}}
-    error = Refused(
+    error = ApiRejectedError(
         'DeepSeekJob.ciuic.io "tiny" is invalid: metadata.labels: Invalid value',
         (("metadata.labels", 'Invalid value: "s3://my-bucket/ckpts": a valid label must be an empty string or ...'),),
         422,
     )
-    message = explain(error, body)
+    message = explain_rejection(error, body)
     assert "a URL is not a valid label value" in message and "webhook.enabled=true" in message
     assert yaml.safe_load(message.partition("remove the label and set:\n\n")[2]) == {
         "spec": {"checkpoint": {"path": "s3://my-bucket/ckpts"}}
@@ -220,16 +221,18 @@ def test_label_without_the_webhook_is_explained() -> None:
     ],
 )
 def test_server_rejections_are_simplified(causes: list[tuple[str, str]], message: str) -> None:
-    assert explain(Refused("the whole message", tuple(causes), 422), JOB) == message
+    assert explain_rejection(ApiRejectedError("the whole message", tuple(causes), 422), JOB) == message
 
 
 def test_a_conflict_names_field_and_owner() -> None:
     causes = ((".spec.runPolicy.suspend", 'conflict with "kubectl-patch" using ciuic.io/v1alpha1'),)
-    assert explain(Refused("Apply failed", causes, 409), JOB) == (
+    assert explain_rejection(ApiRejectedError("Apply failed", causes, 409), JOB) == (
         "spec.runPolicy.suspend was last set by kubectl-patch; use --force-conflicts to overwrite it"
     )
 
 
 def test_forbidden_request_is_explained() -> None:
-    message = explain(Refused('deepseekjobs.ciuic.io "tiny" is forbidden: User "me" cannot patch', (), 403), JOB)
+    message = explain_rejection(
+        ApiRejectedError('deepseekjobs.ciuic.io "tiny" is forbidden: User "me" cannot patch', (), 403), JOB
+    )
     assert message.startswith("permission denied: ")

@@ -81,7 +81,7 @@ def reconcile_repeatedly(current: World) -> None:
 def process_new_job(job_body: Json) -> None:
     """Pass a job through the CLI's checks, the parser, the planner and pod rendering."""
     with suppress(CliError):
-        submit.check(job_body, "job.yaml")
+        submit.validate_job(job_body, "job.yaml")
     job = parse(job_body).job
     reconcile_repeatedly(world(job))
     if not job.pod_error:

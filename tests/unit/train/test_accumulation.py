@@ -7,7 +7,7 @@ import pytest
 from ciuic_api.training.accumulation import Accumulation, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_series import plan
+from ciuic_cli.views.lr_series import build_chart
 
 
 def accumulation(**fields: Any) -> Accumulation:
@@ -65,6 +65,6 @@ def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> 
 def test_plotted_schedule_matches_the_trainer() -> None:
     fields = {"mode": "ByStep", "stages": [{"fromStep": 50, "factor": 4}], "rateScaling": "SquareRoot"}
     training = Training.model_validate({"steps": 100, "gradientAccumulation": 2, "accumulation": fields})
-    schedule = plan(training, points=100)
+    schedule = build_chart(training, points=100)
     for step, factor in ((50, 1), (51, 2)):
-        assert schedule.at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor
+        assert schedule.rates_at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor

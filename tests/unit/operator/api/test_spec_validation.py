@@ -73,7 +73,7 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
     assert message in plan.status.message
     assert not any(isinstance(action, CreatePod) for action in plan.actions)
     with pytest.raises(CliError) as raised:
-        submit.check(make_job(**spec), "job.yaml")
+        submit.validate_job(make_job(**spec), "job.yaml")
     assert message in str(raised.value)
 
 
@@ -89,7 +89,7 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
 )
 def test_valid_spec_is_accepted(spec: Json) -> None:
     assert parse(make_job(**spec)).job.problems == ()
-    assert submit.check(make_job(**spec), "job.yaml") == []
+    assert submit.validate_job(make_job(**spec), "job.yaml") == []
 
 
 def test_oversized_spec_is_not_kept_in_memory() -> None:
