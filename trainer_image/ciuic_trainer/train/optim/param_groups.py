@@ -32,15 +32,18 @@ def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any
     parameters = dict(model.named_parameters())
     layer = assign_layers(list(parameters), layers)
     groups = []
-    for band in group_layers(training.learning_rate, layers):
+    for layer_group in group_layers(training.learning_rate, layers):
         for name, decay, is_matrix in (("decay", training.weight_decay, True), ("no-decay", 0.0, False)):
             members = [
                 parameter
                 for path, parameter in parameters.items()
-                if band.first <= layer[path] <= band.last and (len(gathered_shape(parameter)) > 1) == is_matrix
+                if layer_group.first <= layer[path] <= layer_group.last
+                and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
-            warmup = compute_warmup_steps(training.learning_rate, band, layers)
-            groups.append({"name": _name(band, name), "params": members, "weight_decay": decay, "warmup": warmup})
+            warmup = compute_warmup_steps(training.learning_rate, layer_group, layers)
+            groups.append(
+                {"name": _name(layer_group, name), "params": members, "weight_decay": decay, "warmup": warmup}
+            )
     return [group for group in groups if group["params"]]
 
 
@@ -67,5 +70,5 @@ def set_learning_rates(engine: Engine, training: Training, step: int, factor: fl
     return LearningRates(min(rates), max(rates))
 
 
-def _name(band: LayerGroup, decay: str) -> str:
-    return f"layers-{band.first}-{band.last}/{decay}"
+def _name(layer_group: LayerGroup, decay: str) -> str:
+    return f"layers-{layer_group.first}-{layer_group.last}/{decay}"
