@@ -130,7 +130,7 @@ def test_install_in_another_place(apply: Apply, run_name: str, request: pytest.F
     uids = job.uids()
     request.getfixturevalue("moved")
     said = job.wait("it is said", lambda status: condition(status, "OperatorMismatch")["status"] == "True")
-    assert "suspend and resume" in condition(said, "OperatorMismatch")["message"]
+    assert "Suspend and resume" in condition(said, "OperatorMismatch")["message"]
     assert said["attempt"] == 1 and said["restarts"]["total"] == 0 and job.uids() == uids
     job.patch({"runPolicy": {"suspend": True}})
     job.wait_state("Suspended")

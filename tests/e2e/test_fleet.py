@@ -31,10 +31,7 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
         attempt += 1
     for job in fleet:
         status = job.wait_reason("CorrelatedFailure")
-        assert (
-            f"{JOBS} of {JOBS} jobs in the namespace failed within a minute: the restart waits until"
-            in status["message"]
-        )
+        assert f"because {JOBS} of {JOBS} jobs in the namespace failed within a minute." in status["message"]
         assert "SIGKILL" in status["message"], "its own failure is said, too"
     asked, *others = fleet
     before = asked.status()["attempt"]

@@ -88,7 +88,7 @@ def test_a_node_on_which_ranks_fail_twice_is_left(second_node: str, apply: Apply
     status = runs(3)
     assert nodes_of(job) == {0: "node1" if nodes[0] == second_node else second_node} and job.uids() != uids
     assert [one["node"] for one in status["excludedNodes"]] == [nodes[0]]
-    assert f"node {nodes[0]} had the failure before it too" in status["lastFailure"]["message"]
+    assert f"The previous failure was also on node {nodes[0]}" in status["lastFailure"]["message"]
 
 
 def test_a_lost_node_costs_one_restart(

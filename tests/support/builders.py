@@ -135,7 +135,7 @@ def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool =
     base: dict[str, Any] = {
         "state": state,
         "reason": "Training",
-        "message": "all 2 ranks train",
+        "message": "All 2 ranks are training.",
         "attempt": attempt,
         "ranks_started": ranks_started,
         "next_incarnation": 2,

@@ -13,7 +13,7 @@ from typing import Any
 from tests.support import ROOT
 
 FOLDER = ROOT / "tests/sim/recorded"
-AT_ANY_TIME = "what was kept of the failure"
+AT_ANY_TIME = "Diagnostics for the failure"
 """Told when the store has it."""
 
 Lives = dict[str, list[tuple[str, float]]]

@@ -75,9 +75,7 @@ async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has
     await job.replace(1, incarnation=4)
     choice = await job.quiet(2)
     assert choice.checkpoint == CheckpointId(8, 1)
-    assert (
-        choice.message == "ranks start from step 8 (checkpoint 8.a1, from memory, that of slot 1 from the neighbour's)"
-    )
+    assert choice.message == "Resuming from step 8 (checkpoint 8.a1, from memory, using peer replicas for slot 1)."
     reports = {slot: await job.told(slot, "a report", lambda _: True) for slot in SLOTS}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
     assert tiers == ["memory", "peer"]

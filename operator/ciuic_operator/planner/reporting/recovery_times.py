@@ -7,7 +7,7 @@ from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, FailureRecord, JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Tier
-from ciuic_operator.core import goodput as accounts
+from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Plan, World, find_completed_step
 from ciuic_operator.core.status import update_status
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
@@ -39,7 +39,7 @@ def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int 
     if before.ranks_started or not after.ranks_started or world.job.spec.training is None:
         return None
     step = after.restored.step if after.restored is not None else 0
-    return accounts.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
+    return goodput.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
 
 
 def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
@@ -80,7 +80,7 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
         start = {"restored": after.restored, "tier": _find_slowest_tier(world, after), "lost_steps": lost}
         entry = entry.model_copy(update=start)
     finished_count = _count_finished_stages(world, after)
-    stages = _fill_stage_durations(recorded, finished_count, accounts.milliseconds_since(failed_at, world.now))
+    stages = _fill_stage_durations(recorded, finished_count, goodput.milliseconds_since(failed_at, world.now))
     entry = entry.model_copy(update={"stages": stages, "recovered": finished_count == len(STAGES)})
     return update_status(after, failure_history=(*after.failure_history[:-1], entry))
 
@@ -139,27 +139,27 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         if not after.ranks_started:
             return after
         start = after.restored.step if after.restored is not None else 0
-        record = accounts.start_accounting(world.now, max(start, completed))
+        record = goodput.start_accounting(world.now, max(start, completed))
     failure = _find_new_failure(before, after)
-    until = accounts.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
-    record = accounts.record_step(record, before.attempt, completed, until)
+    until = goodput.parse_timestamp(failure.failed_at) if failure is not None and failure.failed_at else world.now
+    record = goodput.record_step(record, before.attempt, completed, until)
     if after.ranks_started and not before.ranks_started:
-        record = accounts.record_resumption(record, world.now)
-        record = accounts.record_restore(record, after.restored.step if after.restored is not None else 0)
+        record = goodput.record_resumption(record, world.now)
+        record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
     if after.state is State.SUSPENDED:
-        record = accounts.record_suspension(record, world.now)
+        record = goodput.record_suspension(record, world.now)
     if after.state is State.COMPLETE and len(record.marks) == 1:  # The restored run was already complete.
         return update_status(after, goodput=record)
     at = (
         record.marks[-1].elapsed_milliseconds
         if _is_training(record, after)
-        else accounts.elapsed_milliseconds(record, world.now)
+        else goodput.elapsed_milliseconds(record, world.now)
     )
     return update_status(
         after,
         goodput=record,
-        ettr=accounts.compute_ettr(record, at),
-        ettr_last_hour=accounts.compute_ettr_last_hour(record, at),
+        ettr=goodput.compute_ettr(record, at),
+        ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
 
 

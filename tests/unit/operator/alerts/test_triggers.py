@@ -271,7 +271,7 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
     (alert,) = get_alerts(at(70.0))
     assert (get_kinds([alert]), alert.reason) == ([("Waiting", False)], "WaitingForCheckpoint")
     assert alert.message.startswith(
-        "no rank trains yet: checkpoint 10.a1 is waited for: buffers are being read (slot 1, "
+        "Training has not started yet: checkpoint 10.a1 is waited for: buffers are being read (slot 1, "
     )
     after = planner.plan(at(70.0)).status
     assert planner.plan(make_world(after, reports={0: trains(0, 2), 1: trains(1, 2)})).reason is Reason.TRAINING
@@ -364,7 +364,7 @@ def test_stall_fires_and_resolves() -> None:
         make_world(planner.plan(collecting).status, reports=make_stalled_reports(711)), now=NOW + timedelta(seconds=11)
     )
     (alert,) = get_alerts(before)
-    assert get_kinds([alert]) == [("Stalled", False)] and "no rank has moved" in alert.message
+    assert get_kinds([alert]) == [("Stalled", False)] and "No rank has made progress" in alert.message
     after = planner.plan(before).status
     assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: trains(1)}))) == [("Stalled", True)]
     assert get_kinds(get_alerts(make_world(after, reports={0: trains(0), 1: KILLED}))) == [("Restarting", False)], (
@@ -387,13 +387,15 @@ def test_hang_without_watchdog_is_reported_once_with_diagnostics() -> None:
     requested = planner.plan(stalled(status(highest_step=17), 0)).status
     unconfirmed = stalled(requested, 11)
     (alert,) = get_alerts(unconfirmed)
-    assert "it counts as a hang after" in alert.message
+    assert "will be treated as a hang after" in alert.message
     uploaded = planner.plan(stalled(planner.plan(unconfirmed).status, 15, "", "s3://b/slot-1.json"))
     (event,) = (item for item in uploaded.actions if isinstance(item, EmitEvent))
-    assert event.message == "what was kept of the standstill of attempt 1 lies in s3://b/slot-1.json"
+    assert event.message == "Diagnostics for the stall in attempt 1 were saved to s3://b/slot-1.json"
     confirmed = stalled(uploaded.status, 9999)
     (alert,) = get_alerts(confirmed)
-    assert get_kinds([alert]) == [("Stalled", False)] and "the watchdog is off, nothing is restarted" in alert.message
+    assert (
+        get_kinds([alert]) == [("Stalled", False)] and "not restarted because the watchdog is disabled" in alert.message
+    )
     assert (alert.slot, alert.diagnostics_uri) == (None, "s3://b/slot-1.json")
     after = planner.plan(confirmed)
     assert [item.diagnostics_uri for item in after.status.conditions if item.type == "Stalled"] == [

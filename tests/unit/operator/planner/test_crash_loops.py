@@ -50,11 +50,11 @@ SETBACK = failed(1000, 500, counted=False)
     ],
 )
 def test_repeated_failures_without_progress_fail_the_job(
-    ledger: tuple[FailureRecord, ...], step: int, ends: bool
+    history: tuple[FailureRecord, ...], step: int, ends: bool
 ) -> None:
     error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
     persisted = status(
-        failure_history=ledger,
+        failure_history=history,
         highest_step=1000,
         restored=CheckpointRef(step=500, attempt=1),
         start_time="2026-11-30T08:00:00Z",
@@ -135,8 +135,12 @@ def test_manual_restart_skips_crash_loop_backoff() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_other_failures_restart_without_backoff(why: str, before: dict[str, Any], fields: dict[str, Any]) -> None:
-    assert planner.plan(stale_handle_world(FAILED_ONCE.model_copy(update=before), **fields)).status.attempt == 2, why
+def test_other_failures_restart_without_backoff(
+    description: str, before: dict[str, Any], fields: dict[str, Any]
+) -> None:
+    assert planner.plan(stale_handle_world(FAILED_ONCE.model_copy(update=before), **fields)).status.attempt == 2, (
+        description
+    )
 
 
 def test_script_past_minimum_uptime_backs_off() -> None:

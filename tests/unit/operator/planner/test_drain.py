@@ -53,8 +53,8 @@ def stalled_report(slot: int, seconds: float, phase: str = "step") -> Report:
     ],
     ids=["evicted", "deleted manually", "peer still uploading", "pod exited before its peer", "node shutdown"],
 )
-def test_restart_waits_for_the_final_checkpoint(of: World) -> None:
-    plan = planner.plan(of)
+def test_restart_waits_for_the_final_checkpoint(base: World) -> None:
+    plan = planner.plan(base)
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
 
 
@@ -94,15 +94,15 @@ def test_restart_waits_for_the_final_checkpoint(of: World) -> None:
         "checkpoint uploaded during node shutdown",
     ],
 )
-def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(of: World, reason: Reason) -> None:
-    plan = planner.plan(of)
+def test_restart_proceeds_when_the_final_checkpoint_is_done_or_impossible(base: World, reason: Reason) -> None:
+    plan = planner.plan(base)
     assert (plan.reason, plan.status.attempt, plan.status.restarts.disruption) == (reason, 2, 1)
 
 
 @pytest.mark.parametrize("connected", [(), (0,), (1,)])
-def test_restarted_operator_waits_for_terminating_agents(heard: tuple[int, ...]) -> None:
+def test_restarted_operator_waits_for_terminating_agents(connected: tuple[int, ...]) -> None:
     base = draining_world(trains(0), trains(1))
-    agents = {pod.uid: base.agents[pod.uid] for pod in base.pods if pod.slot in heard}
+    agents = {pod.uid: base.agents[pod.uid] for pod in base.pods if pod.slot in connected}
     plan = planner.plan(replace(base, agents=agents, server_uptime_seconds=1.0))
     assert (plan.reason, plan.status.attempt) == (Reason.DRAINING, 1)
     late = planner.plan(replace(base, agents=agents, server_uptime_seconds=16.0))
@@ -166,13 +166,13 @@ def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: 
     ],
     ids=["termination taint", "cordoned", "cordoned and drained", "evicted for another reason"],
 )
-def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], kept_off: bool) -> None:
+def test_terminating_node_is_excluded(pod_1: Pod, node: dict[str, Any], excluded: bool) -> None:
     """Otherwise a job that tolerates all taints would be scheduled there and drained repeatedly."""
     nodes = {"node1": Node(name="node1", ready=True, unreachable=False, **node)}
     observed = world(job(status()), (pod(0), pod_1), {0: trains(0)}, nodes=nodes)
     left = planner.plan(observed).status
-    assert [item.node for item in left.excluded_nodes] == ["node1"] * kept_off
-    if not kept_off:
+    assert [item.node for item in left.excluded_nodes] == ["node1"] * excluded
+    if not excluded:
         return
     gone = left.model_copy(update={"ranks_started": False})
     recreating = replace(observed, job=job(gone), pods=(pod(0),))

@@ -90,12 +90,12 @@ def test_pod_on_an_excluded_node_is_replaced_after_the_flush() -> None:
 
 
 @pytest.mark.parametrize("manual", [False, True])
-def test_pod_is_kept_while_uploads_fail(by_hand: bool) -> None:
+def test_pod_is_kept_while_uploads_fail(manual: bool) -> None:
     """Reusing the pod is better than restarting from step 0 or from an old checkpoint."""
-    stale = NODE_EXCLUDED.model_copy(update={"conditions": (STALE,), "excluded_nodes": () if by_hand else (SUSPECT,)})
+    stale = NODE_EXCLUDED.model_copy(update={"conditions": (STALE,), "excluded_nodes": () if manual else (SUSPECT,)})
     fails = UploadState(pending=1, failing_seconds=900.0, message="timeout")
     base = preparing_world(stale, upload=fails)
-    base = replace(base, job=replace(base.job, avoid_nodes=("node1",) if by_hand else ()))
+    base = replace(base, job=replace(base.job, avoid_nodes=("node1",) if manual else ()))
     plan = planner.plan(base)
     assert (plan.reason, plan.status.ranks_started) == (Reason.RESTORING, True)
     assert plan.status.restored is not None and plan.status.restored.step == 90
@@ -159,10 +159,10 @@ def test_pod_is_not_reused_after_two_failures_without_progress() -> None:
 
 
 @pytest.mark.parametrize("manual", [False, True])
-def test_flush_does_not_wait_for_a_container_that_cannot_start(by_hand: bool) -> None:
-    base = preparing_world(NODE_EXCLUDED.model_copy(update={"excluded_nodes": () if by_hand else (SUSPECT,)}))
+def test_flush_does_not_wait_for_a_container_that_cannot_start(manual: bool) -> None:
+    base = preparing_world(NODE_EXCLUDED.model_copy(update={"excluded_nodes": () if manual else (SUSPECT,)}))
     pods = (PODS[0], replace(PODS[1], waiting_reason="CrashLoopBackOff", running_since=None, restarts=7))
-    base = replace(base, pods=pods, job=replace(base.job, avoid_nodes=("node1",) if by_hand else ()))
+    base = replace(base, pods=pods, job=replace(base.job, avoid_nodes=("node1",) if manual else ()))
 
     def silent_for(seconds: float) -> World:
         agent = replace(base.agents[PODS[1].uid], connected=False, heartbeat_age_seconds=seconds)

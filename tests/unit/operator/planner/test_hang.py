@@ -77,7 +77,7 @@ TIMEOUT = 30.0
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_no_stall_is_detected(why: str, reports: tuple[Report, ...]) -> None:
+def test_no_stall_is_detected(description: str, reports: tuple[Report, ...]) -> None:
     result = plan(make_hang_world(learned(), *reports))
     assert result.reason is Reason.TRAINING
     assert result.status.diagnostics_request_time is None
@@ -289,19 +289,19 @@ def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> No
         pytest.param({}, True, id="a node became free"),
     ],
 )
-def test_persistent_partition_is_a_correlated_failure(of: dict[str, Any], moves: bool) -> None:
+def test_persistent_partition_is_a_correlated_failure(scenario: dict[str, Any], moves: bool) -> None:
     """Otherwise the pod would keep moving between nodes until the partition heals."""
     (first,) = plan(partitioned_world(3)).status.failure_history
     before = first.model_copy(update={"step": first.step + 7})  # The restart restored an older step.
-    again = plan(partitioned_world(3, before, seconds=3600.0, **of))
+    again = plan(partitioned_world(3, before, seconds=3600.0, **scenario))
     assert again.reason is Reason.NETWORK_PARTITION
     assert ([item.node for item in again.status.excluded_nodes] == ["node1"]) == moves
     (*_, second) = again.status.failure_history
     assert second.correlated != moves
     if not moves:
-        assert plan(partitioned_world(3, first, second, seconds=7200.0, **of)).reason is Reason.CORRELATED_FAILURE, (
-            "further restarts back off"
-        )
+        assert (
+            plan(partitioned_world(3, first, second, seconds=7200.0, **scenario)).reason is Reason.CORRELATED_FAILURE
+        ), "further restarts back off"
 
 
 def test_healed_partition_clears_backoff() -> None:
@@ -350,15 +350,15 @@ def test_late_report_does_not_clear_the_stall() -> None:
         ({"modes": {"hang": "Notify"}}, "the watchdog's mode for hangs is Notify"),
     ],
 )
-def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any], words: str) -> None:
+def test_hang_is_only_reported_when_restarts_are_disabled(fields: dict[str, Any], fragment: str) -> None:
     reports = (
         stalled_report(0, 900.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)),
         stalled_report(1, 900.0, diagnostics=make_diagnostics(1, IN_A_LOOP)),
     )
     result = plan(make_hang_world(diagnostics_requested(), *reports, **fields))
     assert (result.reason, result.status.state, result.status.attempt) == (Reason.STALLED, State.RUNNING, 1)
-    assert words in result.message
-    assert "rank 1" in result.message
+    assert fragment in result.message
+    assert "Rank 1" in result.message
     (reported,) = (c for c in result.status.conditions if c.type == "Stalled" and c.status == "True")
     assert (reported.message, reported.rank, reported.slot, reported.node) == (result.message, 1, 1, "node1")
 

@@ -174,9 +174,9 @@ def test_quarantine_remains_when_no_other_node_is_free() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_node_is_not_excluded(why: str, simulated: Job, slots: tuple[int, ...], between: float) -> None:
+def test_node_is_not_excluded(detail: str, simulated: Job, slots: tuple[int, ...], between: float) -> None:
     simulated.fail_repeatedly(*slots, between=between)
-    assert simulated.exclusions() == {}, why
+    assert simulated.exclusions() == {}, detail
 
 
 def test_stop_signal_does_not_exclude_the_node() -> None:
@@ -255,14 +255,14 @@ def test_exclusion_expires_after_a_day() -> None:
     ],
 )
 def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
-    here: tuple[str, ...], other: tuple[str, ...], leaves: bool
+    here: tuple[str, ...], other: tuple[str, ...], excluded: bool
 ) -> None:
     """A health checker may have added a taint to the node with the broken GPU."""
     base = world(
         job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)}
     )
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert decide_exclusion(base, base.job.status, broken).excluded == leaves
+    assert decide_exclusion(base, base.job.status, broken).excluded == excluded
 
 
 def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
@@ -289,11 +289,11 @@ def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
 
 
 @pytest.mark.parametrize(("faults", "excluded"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
-def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], leaves: bool) -> None:
+def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], excluded: bool) -> None:
     spare = pod(SPARE, 3, name="tiny-spare-3", node="warm")
     nodes = {name: node(name, "gpu") for name in ("node0", "node1", "warm")}
     base = world(job(status()), (*PODS, spare), {0: trains(0), 1: trains(1)}, nodes=nodes)
     agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiet(SPARE, 1, gpu_faults=faults))
     base = replace(base, agents={**base.agents, spare.uid: agent})
     broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", message="", fingerprint="gpu")
-    assert decide_exclusion(base, base.job.status, broken).excluded is leaves
+    assert decide_exclusion(base, base.job.status, broken).excluded is excluded

@@ -59,12 +59,12 @@ def plan_start(status: JobStatus, snapshots: tuple[CheckpointId, ...], **run: An
 
 
 @pytest.mark.parametrize(("retained", "step"), [((100, 80), 80), ((100,), 100)])
-def test_resubmitted_job_inherits_the_rollback(kept: tuple[int, ...], step: int) -> None:
+def test_resubmitted_job_inherits_the_rollback(retained: tuple[int, ...], step: int) -> None:
     """The previous job committed no checkpoint after the rollback."""
     run: dict[str, Any] = {
         "owner": Owner(uid="old", namespace="team", cluster=CLUSTER, attempt=2),
         "attempts": (Attempt(attempt=1), ROLLED_BACK),
-        "manifests": tuple(checkpoint(number) for number in kept),
+        "manifests": tuple(checkpoint(number) for number in retained),
     }
     test_job = job(NEW_STATUS, training={"steps": 5000}, checkpoint={"path": PATH, "run": "r"})
     reported = {0: quiet(0, 0, run=run_state(0, **run)), 1: quiet(1, 0)}

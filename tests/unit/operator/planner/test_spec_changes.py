@@ -74,13 +74,13 @@ def test_resume_resets_the_restart_limit() -> None:
     ("failing_seconds", "progressing", "deleted"),
     [(0.0, False, False), (299.0, False, False), (301.0, False, True), (301.0, True, False)],
 )
-def test_suspension_waits_for_a_large_upload(failing_seconds: float, goes_on: bool, go: bool) -> None:
+def test_suspension_waits_for_a_large_upload(failing_seconds: float, progressing: bool, deleted: bool) -> None:
     """The pods stay past the normal timeout unless the upload fails without progress."""
-    upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=goes_on)
+    upload = UploadState(pending=1, failing_seconds=failing_seconds, progressing=progressing)
     reports = {slot: ended(slot, 75, upload=upload, uploads_done=False) for slot in (0, 1)}
     stops = status(State.SUSPENDING, state_since="2026-11-30T11:54:00Z")
     plan = planner.plan(world(job(stops, runPolicy={"suspend": True}), PODS, reports))
-    assert any(isinstance(action, DeletePod) for action in plan.actions) is go
+    assert any(isinstance(action, DeletePod) for action in plan.actions) is deleted
     base = world(job(stops, runPolicy={"suspend": True}), PODS, reports)
     reconnecting = planner.plan(replace(base, agents={}, server_uptime_seconds=1.0))
     assert not any(isinstance(action, DeletePod) for action in reconnecting.actions), "a new operator does not know yet"

@@ -166,10 +166,10 @@ def runs(*slots: int) -> Check:
 
 def restores(step: int, source_attempt: int, *tiers: str) -> Check:
     def check(plan: Plan) -> bool:
-        told = sorted(plan.directives.values(), key=lambda d: d.slot)
+        directives = sorted(plan.directives.values(), key=lambda d: d.slot)
         if plan.status.restored != CheckpointRef(step=step, attempt=source_attempt) or not plan.status.ranks_started:
             return False
-        return [d.restore.tier if d.restore else "none" for d in told] == list(tiers)
+        return [d.restore.tier if d.restore else "none" for d in directives] == list(tiers)
 
     return check
 

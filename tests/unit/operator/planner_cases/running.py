@@ -2,7 +2,7 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import RestartBudget
-from ciuic_operator.core import goodput as accounts
+from ciuic_operator.core import goodput
 from ciuic_operator.core.model import Node
 from tests.support.builders import (
     NOW,
@@ -135,7 +135,7 @@ CASES: tuple[Case, ...] = (
         all_of(
             attempt(2, False, State.RESTARTING),
             runs(),
-            message_contains("rank 1", "SIGKILL", "step 17"),
+            message_contains("Rank 1", "SIGKILL", "step 17"),
             lambda p: p.urgent and p.status.parent == 1 and p.status.restarts.software == 1 and no_action(p),
         ),
     ),
@@ -143,7 +143,7 @@ CASES: tuple[Case, ...] = (
         "the first to die is the cause",
         world(job(status()), PODS, {0: BROKEN, 1: KILLED}),
         Reason.RANK_KILLED,
-        message_contains("rank 1"),
+        message_contains("Rank 1"),
     ),
     Case(
         "without watchdog it fails",
@@ -440,7 +440,7 @@ CASES: tuple[Case, ...] = (
                 status(
                     failure_history=make_history(130, 150),
                     highest_step=199,
-                    goodput=accounts.start_accounting(NOW, 170),
+                    goodput=goodput.start_accounting(NOW, 170),
                 )
             ),
             PODS,
