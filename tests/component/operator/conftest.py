@@ -1,4 +1,4 @@
-"""Shared by the operator's component tests."""
+"""Fixtures for the operator's component tests."""
 
 import uuid
 from collections.abc import Iterator
@@ -21,14 +21,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
-    """A real API server without controllers, for all tests of the run; each uses a namespace of its own."""
+    """Start one real API server without controllers for all tests. Each test uses its own namespace."""
     with api_server.running(tmp_path_factory.mktemp("api")) as found:
         yield found
 
 
 @pytest.fixture(scope="session")
 def account(api: ApiServer) -> Path:
-    """kubeconfig of the operator's account."""
+    """Return the path of a kubeconfig for the operator's service account."""
     return operator_process.grant(api)
 
 
@@ -40,7 +40,7 @@ def operator(account: Path, tmp_path: Path) -> Iterator[OperatorProcess]:
 
 @pytest.fixture
 def job(api: ApiServer) -> Iterator[LiveJob]:
-    """A job of an own script in two pods, in a namespace of its own; not applied yet."""
+    """Prepare a two-pod custom script job in a new namespace, without applying it."""
     made = LiveJob(api, f"test-{uuid.uuid4().hex[:8]}")
     api.kubectl("create", "namespace", made.namespace)
     api.kubectl("create", "serviceaccount", "default", "-n", made.namespace)

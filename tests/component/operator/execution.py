@@ -1,4 +1,4 @@
-"""An API server of one job and all else that Execute talks to, which notes what is done. For test_execute."""
+"""Fakes for the executor's dependencies that record every call."""
 
 import asyncio
 from collections.abc import Mapping
@@ -28,12 +28,12 @@ DIRECTIVE = Directive(attempt=1, run=True, slot=0)
 
 @dataclass
 class Cluster:
-    """An API server of one job, and everything that Execute talks to. `done` is the order in which things happened."""
+    """This fake cluster has one job and records the executor's calls in order."""
 
     body: dict[str, Any] = field(default_factory=lambda: job_body("u", 5, status={"state": "Pending"}))
     done: list[str] = field(default_factory=list)
     failing: dict[str, Exception] = field(default_factory=dict)
-    """By call."""
+    """Calls with these names raise the given errors."""
     existing: dict[str, PodRecord] = field(default_factory=dict)
     now: float = 1000.0
     busy: int = 0
@@ -43,7 +43,7 @@ class Cluster:
     jobs: JobCache = field(default_factory=JobCache)
     obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
     shown: list[Job] = field(default_factory=list)
-    """What the alerts were told of."""
+    """These jobs were passed to the alert dispatcher."""
     metrics: Metrics = field(default_factory=Metrics)
 
     def __post_init__(self) -> None:
@@ -99,7 +99,7 @@ class Cluster:
             raise NotFound(name)
         return self.existing[name]
 
-    async def create_pod(self, namespace: str, body: dict[str, Any], patient: bool) -> PodRecord:
+    async def create_pod(self, namespace: str, body: dict[str, Any], wait_for_admission: bool) -> PodRecord:
         name = body["metadata"]["name"]
         self.busy += 1
         self.busiest = max(self.busiest, self.busy)

@@ -1,4 +1,4 @@
-"""Alerts as a real Alertmanager takes them, and tells them on: that something began, and that it is over."""
+"""Tests that a real Alertmanager forwards firing and resolved alerts."""
 
 import subprocess
 import urllib.request
@@ -37,7 +37,7 @@ def oncall() -> Iterator[ChatServer]:
 
 @pytest.fixture
 def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
-    """Its address."""
+    """Start Alertmanager and yield its URL."""
     packages.ensure(Layout.from_environment(), {"prometheus-alertmanager": "prometheus-alertmanager"})
     (port,) = free_ports(1)
     configuration = tmp_path / "alertmanager.yml"
@@ -63,7 +63,7 @@ def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
         process.wait()
 
 
-async def test_what_begins_burns_until_it_is_over(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
+async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
     (tmp_path / "url").write_text(alertmanager)
     receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER)
     courier = AlertSender(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
@@ -79,13 +79,13 @@ async def test_what_begins_burns_until_it_is_over(tmp_path: Path, oncall: ChatSe
             return mine[-1] if mine else None
 
         await say(RESTARTING)
-        await eventually("somebody hears of it", lambda: newest("Restarting") == "firing")
+        await eventually("the alert fires", lambda: newest("Restarting") == "firing")
         await say(replace(RESTARTING, resolved=True))
-        await eventually("and that it is over", lambda: newest("Restarting") == "resolved")
+        await eventually("the alert is resolved", lambda: newest("Restarting") == "resolved")
         await say(COMPLETE)
         await eventually("a job is complete", lambda: newest("Complete") == "firing")
-        assert newest("Waiting") is None, "what never was is not over"
+        assert newest("Waiting") is None, "an alert that never fired is not resolved"
         await say(FAILED)
         await eventually("the job has failed", lambda: newest("Failed") == "firing")
         await say(replace(FAILED, resolved=True))
-        await eventually("and is deleted", lambda: newest("Failed") == "resolved")
+        await eventually("the deletion resolves the alert", lambda: newest("Failed") == "resolved")

@@ -1,4 +1,4 @@
-"""Alerts from a persisted status to a chat server on loopback, whatever that server does."""
+"""Tests for alert delivery from a persisted job status to an unreliable local chat server."""
 
 import asyncio
 import base64
@@ -62,7 +62,7 @@ async def delivering(*couriers: AlertSender) -> AsyncIterator[AlertDispatcher]:
     try:
         yield desk
     finally:
-        assert not task.done(), "it runs whatever happens"
+        assert not task.done(), "the dispatcher must keep running"
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
@@ -73,9 +73,7 @@ def counted(metrics: Metrics, outcome: str) -> float:
     return found
 
 
-async def test_whatever_a_server_answers_the_alert_arrives_in_the_end(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_alert_is_retried_until_it_is_delivered(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 2.0)
     answers = (
         Reply(status=500, body="oops"),
@@ -90,7 +88,7 @@ async def test_whatever_a_server_answers_the_alert_arrives_in_the_end(
         async with delivering(one):
             one.put(RESTARTING)
             await eventually("it arrives", lambda: counted(metrics, "sent") == 1)
-        # More of both where this process pauses: an answer then counts as none.
+        # Both counts can be higher if a slow test process causes extra timeouts.
         assert counted(metrics, "failed") >= len(answers) and len(server.got) > len(answers)
         assert counted(metrics, "dropped") == 0
         assert len({got.raw for got in server.got}) == 1
@@ -98,19 +96,17 @@ async def test_whatever_a_server_answers_the_alert_arrives_in_the_end(
         assert server.got[0].headers["Content-Type"] == "application/json; charset=utf-8"
 
 
-async def test_an_answer_that_comes_in_pieces_is_heard_out(folder: Path) -> None:
+async def test_chunked_response_is_read_completely(folder: Path) -> None:
     metrics = Metrics()
     async with chat_server(Reply(in_pieces=True)) as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
         async with delivering(one):
             one.put(RESTARTING)
             await eventually("it arrives", lambda: counted(metrics, "sent") == 1)
-        assert (len(server.got), counted(metrics, "failed")) == (1, 0), "nobody reads it twice"
+        assert (len(server.got), counted(metrics, "failed")) == (1, 0), "the alert is not duplicated"
 
 
-async def test_an_answer_without_an_end_is_judged_by_what_has_come(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unterminated_response_is_evaluated_as_received(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 0.5)
     metrics = Metrics()
     async with chat_server(Reply(in_pieces=True, without_end=True)) as server:
@@ -122,8 +118,8 @@ async def test_an_answer_without_an_end_is_judged_by_what_has_come(
         assert (len(server.got), counted(metrics, "failed")) == (1, 0)
 
 
-async def test_what_makes_room_for_newer_ones_is_counted(folder: Path) -> None:
-    """Also between two tries."""
+async def test_queue_overflow_is_counted_as_dropped(folder: Path) -> None:
+    """Alerts that are dropped between delivery attempts also count."""
     metrics = Metrics()
     async with chat_server() as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
@@ -133,7 +129,7 @@ async def test_what_makes_room_for_newer_ones_is_counted(folder: Path) -> None:
             await eventually("the rest is sent", lambda: counted(metrics, "dropped") == 7)
 
 
-async def test_a_wait_that_the_server_asks_for_is_kept(folder: Path) -> None:
+async def test_retry_after_header_is_respected(folder: Path) -> None:
     async with chat_server(Reply(status=429, headers={"Retry-After": "1"})) as server:
         one = courier(folder, ReceiverType.SLACK, server.url)
         async with delivering(one):
@@ -143,7 +139,7 @@ async def test_a_wait_that_the_server_asks_for_is_kept(folder: Path) -> None:
     assert second.at_seconds - first.at_seconds >= 1.0
 
 
-async def test_what_is_refused_is_not_repeated_and_the_next_message_says_so(folder: Path) -> None:
+async def test_rejected_alert_is_dropped_and_mentioned_in_the_next_message(folder: Path) -> None:
     metrics = Metrics()
     async with chat_server(Reply(body='{"errcode":93000,"errmsg":"invalid webhook url"}')) as server:
         one = courier(folder, ReceiverType.WECOM, server.url, metrics)
@@ -155,7 +151,7 @@ async def test_what_is_refused_is_not_repeated_and_the_next_message_says_so(fold
     assert len(server.got) == 2 and "1 earlier alerts could not be delivered" in server.got[1].raw.decode()
 
 
-async def test_a_server_that_hangs_holds_up_nobody_else(folder: Path) -> None:
+async def test_hanging_receiver_does_not_block_others(folder: Path) -> None:
     async with chat_server(Reply(hangs=True)) as deaf, chat_server() as well:
         first = courier(folder, ReceiverType.SLACK, deaf.url, name="deaf")
         second = courier(folder, ReceiverType.SLACK, well.url, name="well")
@@ -164,12 +160,12 @@ async def test_a_server_that_hangs_holds_up_nobody_else(folder: Path) -> None:
             desk.observe(job)
             for number in range(1, 300):
                 desk.observe(replace(job, status=failing(number)))
-            await eventually("the other is told", lambda: len(well.got) == 1)
-            await eventually("the deaf one is tried", lambda: deaf.got)
+            await eventually("the healthy receiver gets the alert", lambda: len(well.got) == 1)
+            await eventually("the hanging receiver gets a request", lambda: deaf.got)
             assert "99 earlier alerts could not be delivered" in well.got[0].raw.decode()
 
 
-async def test_signatures_are_what_a_server_computes(folder: Path) -> None:
+async def test_signatures_match_server_side_verification(folder: Path) -> None:
     async with chat_server() as server:
         for kind in (ReceiverType.DINGTALK, ReceiverType.FEISHU, ReceiverType.WEBHOOK):
             one = courier(folder, kind, server.url, name=str(kind))
@@ -229,11 +225,11 @@ async def test_no_secret_is_ever_logged(folder: Path, caplog: pytest.LogCaptureF
             await one.deliver(session)
     said = [record.getMessage() for record in caplog.records if record.name.endswith("alerts.sender")]
     assert len(said) > 4 and any("HTTP 500: no robot *** signed by ***" in line for line in said)
-    assert any("ClientConnectorError" in line and "127.0.0.1" in line for line in said), "the host is told"
+    assert any("ClientConnectorError" in line and "127.0.0.1" in line for line in said), "the host is logged"
     assert KEY not in caplog.text and KEY[: len(KEY) // 4] not in caplog.text and SIGNING not in caplog.text
 
 
-async def test_nor_what_the_client_itself_says_of_a_url(
+async def test_url_in_a_client_error_is_redacted(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def post(_: aiohttp.ClientSession, outgoing: Request) -> Response:
@@ -247,8 +243,8 @@ async def test_nor_what_the_client_itself_says_of_a_url(
     assert "InvalidURL" in caplog.text and KEY not in caplog.text
 
 
-def test_a_chat_server_beside_a_test_that_blocks(folder: Path) -> None:
-    """As the end-to-end tests use it."""
+def test_threaded_chat_server_works_in_a_synchronous_test(folder: Path) -> None:
+    """The end-to-end tests use the fake chat server in this way."""
     with chat_server_aside() as server:
         desk = AlertDispatcher([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)
         desk.observe(routed(["oncall"], JobStatus()))
@@ -266,13 +262,13 @@ async def test_a_redirect_is_not_followed(folder: Path) -> None:
     assert len(server.got) == 1 and other.got == []
 
 
-async def test_a_secret_may_come_late_and_change(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_secret_can_be_created_late_and_rotated(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     metrics = Metrics()
     async with chat_server() as server:
         one = courier(folder, ReceiverType.WECOM, "", metrics)
         async with delivering(one):
             one.put(RESTARTING)
-            await eventually("it is said", lambda: counted(metrics, "failed") > 0)
+            await eventually("delivery fails", lambda: counted(metrics, "failed") > 0)
             assert "Secret has no key `url`" in caplog.text
             (folder / "oncall/url").write_text(f"{server.url}/first")
             await eventually("it arrives", lambda: counted(metrics, "sent") == 1)
@@ -282,7 +278,7 @@ async def test_a_secret_may_come_late_and_change(folder: Path, caplog: pytest.Lo
     assert [got.path for got in server.got] == ["/first", "/second"]
 
 
-async def test_a_mistake_of_ours_costs_one_message(
+async def test_internal_error_drops_only_one_message(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     metrics = Metrics()
@@ -316,7 +312,7 @@ def failing(restarts: int) -> JobStatus:
 
 class TestDesk:
     async def told(self, folder: Path, *shown: Job, again: tuple[Job, ...] = ()) -> ChatServer:
-        """`again` is shown to the desk of the next operator process."""
+        """Dispatch alerts for the given jobs, then simulate an operator restart and dispatch those in `again`."""
         async with chat_server() as server:
             for jobs in (shown, again):
                 one = courier(folder, ReceiverType.WEBHOOK, server.url)
@@ -329,7 +325,7 @@ class TestDesk:
     def kinds(self, server: ChatServer) -> list[str]:
         return [alert["kind"] for got in server.got for alert in got.body["alerts"]]
 
-    async def test_what_changes_is_told_in_one_message(self, folder: Path) -> None:
+    async def test_changes_are_batched_into_one_message(self, folder: Path) -> None:
         server = await self.told(
             folder, *(routed(["oncall"], s) for s in (JobStatus(), failing(1), failing(1), failing(2)))
         )
@@ -346,14 +342,14 @@ class TestDesk:
         (["oncall"], ["Failed", "Complete"], 0), (["oncall"], ["Restarting"], 1), (["other"], None, 0), ([], None, 0),
         (["oncall", "other", "oncall"], None, 1),
     ])  # fmt: skip
-    async def test_only_who_wants_it_is_told(
+    async def test_alerts_are_sent_only_to_matching_routes(
         self, folder: Path, names: list[str], when: list[str] | None, count: int, caplog: pytest.LogCaptureFixture
     ) -> None:
         server = await self.told(folder, routed(names, JobStatus(), when), routed(names, failing(1), when))
         assert len(self.kinds(server)) == count and caplog.text == ""
 
     @pytest.mark.parametrize("after", ["Training", None], ids=["goes on", "deleted"])
-    async def test_a_wait_that_is_over_is_not_told(
+    async def test_resolved_wait_is_not_reported(
         self, folder: Path, after: str | None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(queue, "WAITING_DELAY_SECONDS", 0.0)
@@ -369,7 +365,7 @@ class TestDesk:
             await desk.flush(60.0)
         assert server.got == []
 
-    async def test_only_who_keeps_alerts_hears_that_a_failed_job_is_deleted(self, folder: Path) -> None:
+    async def test_only_alertmanager_is_notified_when_a_failed_job_is_deleted(self, folder: Path) -> None:
         async with chat_server() as chat, chat_server() as keeper:
             receivers = (
                 courier(folder, ReceiverType.WEBHOOK, chat.url),
@@ -383,7 +379,9 @@ class TestDesk:
         assert alert["labels"]["alertname"] == "DeepSeekJobFailed" and alert["endsAt"] == alert["startsAt"]
         assert chat.got == []
 
-    async def test_at_the_end_nobody_is_waited_for(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_flush_does_not_wait_for_a_hanging_receiver(
+        self, folder: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_SECONDS", 3600.0)
         async with chat_server(Reply(hangs=True)) as server:
             desk = AlertDispatcher([courier(folder, ReceiverType.WEBHOOK, server.url)], lambda: NOW)

@@ -1,4 +1,4 @@
-"""The hub's authority: made once, kept by its Secret, and good for the names that pods are told."""
+"""Tests for the agent server's certificate authority and server certificate."""
 
 import base64
 import ssl
@@ -25,7 +25,7 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
 
 class Secrets:
-    """The Secrets of one namespace."""
+    """This fake client stores a single Secret."""
 
     def __init__(self, found: dict[str, Any] | None = None, lose_race: bool = False) -> None:
         self.found = found
@@ -50,7 +50,7 @@ def encoded(text: bytes) -> str:
     return base64.b64encode(text).decode()
 
 
-async def test_it_is_made_once_and_then_read() -> None:
+async def test_ca_is_created_once_and_reused() -> None:
     secrets = Secrets()
     first = await obtain_authority(cast(Kube, secrets), "ns", "ca", NOW)
     second = await obtain_authority(cast(Kube, secrets), "ns", "ca", NOW + timedelta(days=300))
@@ -60,15 +60,15 @@ async def test_it_is_made_once_and_then_read() -> None:
     assert certificate.not_valid_before_utc < NOW, "a node's clock may be behind"
 
 
-async def test_who_loses_the_race_takes_the_winners() -> None:
+async def test_concurrently_created_ca_is_reused() -> None:
     secrets = Secrets(lose_race=True)
     taken = await obtain_authority(cast(Kube, secrets), "ns", "ca", NOW)
     assert secrets.found is not None and encoded(taken.certificate_pem) == secrets.found["data"]["tls.crt"]
 
 
 @pytest.mark.parametrize("data", [None, {}, {"tls.crt": ""}])
-async def test_a_secret_without_the_keys_is_said(data: dict[str, str] | None) -> None:
-    with pytest.raises(OperatorError, match=r"Secret ns/ca holds no .* delete it"):
+async def test_secret_without_keys_is_rejected(data: dict[str, str] | None) -> None:
+    with pytest.raises(OperatorError, match=r"Secret ns/ca must contain .* delete it"):
         await obtain_authority(cast(Kube, Secrets({"data": data})), "ns", "ca", NOW)
 
 

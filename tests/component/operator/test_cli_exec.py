@@ -1,4 +1,4 @@
-"""Commands that `kubectl deepseek` runs in many pods at once, beside a server that answers them as the API server does."""
+"""Tests for running a command in many pods concurrently, against a fake API server."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from tests.support.waiting import GUARD_SECONDS
 
 
 async def run_in_pod(request: web.Request) -> web.WebSocketResponse:
-    """The pod's name on standard output, then that all went well."""
+    """Respond to an exec request with the pod's name on stdout and a success status."""
     socket = web.WebSocketResponse(protocols=("v4.channel.k8s.io",))
     await socket.prepare(request)
     await socket.send_bytes(b"\x01" + request.match_info["pod"].encode())
@@ -26,7 +26,7 @@ async def list_pods(_: web.Request) -> web.Response:
     return web.json_response({"items": []})
 
 
-async def test_each_pod_gives_its_own_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_exec_returns_the_output_of_each_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("CALL_SECONDS", "ALL_SECONDS"):
         monkeypatch.setattr(f"ciuic_cli.client.kube.{limit}", GUARD_SECONDS)
     app, port = web.Application(), free_ports(1)[0]
@@ -39,7 +39,7 @@ async def test_each_pod_gives_its_own_answer(monkeypatch: pytest.MonkeyPatch) ->
         cluster = Cluster(client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")), "x")
         pods = [f"tiny-{slot}-0" for slot in range(4 * MAX_CONCURRENCY)]
         answers = await asyncio.to_thread(cluster.execute_in_pods, pods, ("true",))
-        assert await asyncio.to_thread(cluster.list_pods, job_body()) == [], "other calls go on as before"
+        assert await asyncio.to_thread(cluster.list_pods, job_body()) == [], "other API calls still work"
     finally:
         await runner.cleanup()
     assert answers == {pod: (0, pod) for pod in pods}

@@ -1,4 +1,4 @@
-"""The clock of the operator's machine is set while a job trains: no deadline passes for it."""
+"""Tests that changing the operator's system time during training triggers no timeout."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,7 +14,7 @@ HOUR = 3600
 
 
 def seconds_off(api: ApiServer) -> float:
-    """As the operator writes into its Lease."""
+    """Return the operator's clock offset in seconds, based on its Lease renewal time."""
     renewed = api.get("lease", LEASE_NAME, "-n", LEASE_NAMESPACE)["spec"]["renewTime"]
     return (datetime.fromisoformat(renewed) - datetime.now(UTC)).total_seconds()
 
@@ -33,7 +33,7 @@ async def test_an_hour_forward_and_back_restarts_nothing(
         await eventually("its clock was set", lambda: abs(seconds_off(api) - seconds) < HOUR / 2)  # noqa: B023
         for agent in job.agents.values():
             agent.step = step
-        status = await job.has("it trains on", highestStep=step)
+        status = await job.has("training continues", highestStep=step)
         assert (status["state"], status["attempt"], status["restarts"]["total"]) == ("Running", 1, 0)
     job.agents["tiny-1-1"].lose_rank()
     status = await job.has("a new attempt", state="Running", attempt=2)

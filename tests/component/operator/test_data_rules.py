@@ -1,4 +1,4 @@
-"""What the API server says of `spec.training.data`: where a cache is needed, and that weights alone may change."""
+"""Tests for the API server's validation of `spec.training.data`."""
 
 from typing import Any
 
@@ -36,12 +36,12 @@ def job(training: Json, **spec: Any) -> Json:
         ({"rankWeights": [1, 2], "autoRankWeights": True}, "training.rankWeights has no effect with autoRankWeights"),
     ],
 )
-def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence: str) -> None:
+def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, sentence: str) -> None:
     result = api.run("create", "--dry-run=server", "-f", "-", stdin=job(training))
     assert result.returncode != 0 and sentence in result.stderr, result.stderr
 
 
-def test_weights_alone_may_change_and_only_while_suspended(api: ApiServer) -> None:
+def test_only_weights_can_change_and_only_while_suspended(api: ApiServer) -> None:
     def changed(*sources: Json) -> str:
         body = job({"data": {"sources": list(sources)}, "rankWeights": [1, 2]}, cache={})
         return api.run("apply", "--dry-run=server", "-f", "-", stdin=body).stderr

@@ -1,4 +1,4 @@
-"""Persist, then publish and act: the order, and what happens when a step does not succeed."""
+"""Tests that the executor persists the status before it publishes and acts, and for its error handling."""
 
 import asyncio
 from dataclasses import replace
@@ -35,7 +35,7 @@ from tests.component.operator.execution import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
 
 
-async def test_persist_comes_first() -> None:
+async def test_status_is_written_before_directives_and_actions() -> None:
     cluster = Cluster()
     actions = (CreatePod(slot=0, incarnation=0), DeletePod(name="old", uid="o", grace_seconds=0), DeleteJob())
     await cluster.carry_out(plan(*actions, urgent=True, next_incarnation=1))
@@ -71,7 +71,7 @@ async def test_a_job_that_is_being_deleted_gets_no_pods() -> None:
 
 
 @pytest.mark.parametrize("field", ["attempt", "next_incarnation", "ranks_started"])
-async def test_numbers_are_persisted_whatever_the_plan_says_of_its_urgency(field: str) -> None:
+async def test_counters_are_persisted_even_if_the_plan_is_not_urgent(field: str) -> None:
     cluster = Cluster()
     execute = cluster.execute()
     await cluster.carry_out(plan(step=1), execute)
@@ -79,8 +79,8 @@ async def test_numbers_are_persisted_whatever_the_plan_says_of_its_urgency(field
     assert cluster.done[2:] == ["write status", "publish", "create tiny-0-0"]
 
 
-async def test_what_a_pod_told_last_is_persisted_before_it_is_deleted() -> None:
-    """For example the checkpoint that was committed while the job was being suspended."""
+async def test_status_is_persisted_before_a_pod_is_deleted() -> None:
+    """The pod's last report may contain a checkpoint that was committed during suspension."""
     cluster = Cluster()
     execute = cluster.execute()
     await cluster.carry_out(plan(step=1), execute)
@@ -107,14 +107,14 @@ async def test_no_pod_for_a_job_that_was_deleted_or_replaced(change: dict[str, s
     assert "create tiny-0-0" not in cluster.done and not cluster.published
 
 
-async def test_a_created_pod_is_known_to_the_next_decision() -> None:
+async def test_created_pod_is_cached_immediately() -> None:
     cluster = Cluster()
     await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
     assert [record.pod.name for record in cluster.pods.by_index("owner", "u")] == ["tiny-0-0"]
 
 
-async def test_a_pod_that_exists_already() -> None:
-    """Under our own UID it is ours: the answer to its creation was lost. Under another it is not, whatever its name."""
+async def test_existing_pod_is_adopted_only_if_the_job_owns_it() -> None:
+    """If the job owns the pod, the response to an earlier create request was lost."""
     cluster = Cluster()
     for name, owner in (("tiny-0-0", "u"), ("tiny-1-1", "old")):
         cluster.existing[name] = parse_pod(msgspec.json.encode(pod_body(name, 60, owner)))
@@ -124,7 +124,7 @@ async def test_a_pod_that_exists_already() -> None:
     assert cluster.obstacles.get_name_conflicts("u") == {"tiny-1-1"}
 
 
-async def test_a_refused_pod_is_told_in_words_that_stay_the_same() -> None:
+async def test_rejection_message_omits_the_pod_name() -> None:
     cluster = Cluster()
     words = 'pods "tiny-0-{}" is forbidden: exceeded quota: pods'
     for number in (0, 1):
@@ -133,21 +133,21 @@ async def test_a_refused_pod_is_told_in_words_that_stay_the_same() -> None:
             await cluster.carry_out(
                 plan(CreatePod(slot=0, incarnation=number), urgent=True, next_incarnation=number + 1)
             )
-        assert str(refused.value) == "pods are refused: pods is forbidden: exceeded quota: pods"
+        assert str(refused.value) == "the API server rejected a pod: pods is forbidden: exceeded quota: pods"
         assert cluster.obstacles.get_rejection("u") == "pods is forbidden: exceeded quota: pods"
     del cluster.failing["create_pod"]
     await cluster.carry_out(plan(CreatePod(slot=0, incarnation=2), urgent=True, next_incarnation=3))
     assert cluster.obstacles.get_rejection("u") == ""
 
 
-async def test_a_pod_that_can_not_be_rendered_is_told_too() -> None:
+async def test_pod_build_error_is_reported() -> None:
     cluster = Cluster(failing={"render": ValueError("'much' is not a quantity")})
     with pytest.raises(Invalid):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
-    assert "spec.podTemplate can not be used ('much' is not a quantity)" in cluster.obstacles.get_rejection("u")
+    assert "spec.podTemplate is invalid ('much' is not a quantity)" in cluster.obstacles.get_rejection("u")
 
 
-async def test_an_answer_that_never_came_is_no_refusal() -> None:
+async def test_connection_error_is_not_recorded_as_a_rejection() -> None:
     cluster = Cluster(failing={"create_pod": Unavailable("POST /x: TimeoutError")})
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=0), urgent=True, next_incarnation=1))
@@ -159,10 +159,10 @@ async def test_an_answer_that_never_came_is_no_refusal() -> None:
     cluster.failing["create_pod"] = RequestTimeout("POST /x: no answer within 35 s")
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(CreatePod(slot=0, incarnation=2), urgent=True, next_incarnation=3))
-    assert "look for a slow admission webhook" in cluster.obstacles.get_rejection("u")
+    assert "check for a slow admission webhook" in cluster.obstacles.get_rejection("u")
 
 
-async def test_one_failed_action_does_not_hold_up_the_others() -> None:
+async def test_failed_action_does_not_block_other_actions() -> None:
     cluster = Cluster(failing={"create tiny-0-0": Unavailable("no answer")})
     both = (CreatePod(slot=0, incarnation=0), CreatePod(slot=1, incarnation=1))
     with pytest.raises(KubeError):
@@ -171,27 +171,27 @@ async def test_one_failed_action_does_not_hold_up_the_others() -> None:
 
 
 @pytest.mark.parametrize("error", [NotFound("gone"), Conflict("another UID")])
-async def test_a_pod_that_is_gone_already_is_deleted(error: Exception) -> None:
+async def test_already_deleted_pod_is_removed_from_the_cache(error: Exception) -> None:
     cluster = Cluster(failing={"delete_pod": error})
     cluster.pods.update_from_watch(parse_pod(msgspec.json.encode(pod_body("tiny-0-0", 9))))
     await cluster.carry_out(plan(DeletePod(name="tiny-0-0", uid="uid-tiny-0-0"), urgent=True))
     assert not cluster.pods.by_index("owner", "u")
 
 
-async def test_pods_are_made_side_by_side_and_leave_turns_for_others() -> None:
+async def test_pod_creation_is_concurrent_and_bounded() -> None:
     cluster = Cluster()
     many = tuple(CreatePod(slot=slot, incarnation=slot) for slot in range(300))
     await cluster.carry_out(plan(*many, urgent=True, next_incarnation=300))
     assert (len(cluster.pods), cluster.busiest) == (300, MAX_CONCURRENT_CREATIONS)
 
 
-async def test_a_pass_ends_however_slowly_pods_are_admitted() -> None:
-    """What is left comes with the next one: other jobs wait for their turns, and liveness for the pass."""
+async def test_slow_pod_creation_stops_at_the_time_budget() -> None:
+    """The next pass creates the remaining pods, so other jobs and the liveness probe are not affected."""
 
     class Slow(Cluster):
-        async def create_pod(self, namespace: str, body: dict[str, Any], patient: bool) -> PodRecord:
+        async def create_pod(self, namespace: str, body: dict[str, Any], wait_for_admission: bool) -> PodRecord:
             self.now += 1
-            return await super().create_pod(namespace, body, patient)
+            return await super().create_pod(namespace, body, wait_for_admission)
 
     cluster = Slow()
     many = tuple(CreatePod(slot=slot, incarnation=slot) for slot in range(300))
@@ -219,8 +219,8 @@ async def test_an_event_is_not_repeated_for_ten_minutes() -> None:
     assert event["metadata"]["name"] != cluster.events[1]["metadata"]["name"]
 
 
-async def test_nobody_waits_for_an_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Large clusters keep them in a store of their own. What could not be written is written later."""
+async def test_event_failure_does_not_block_the_executor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event store can be unavailable on its own. Failed events are retried in the background."""
     monkeypatch.setattr(events, "RETRY_SECONDS", 0.0)
     cluster = Cluster(failing={"create_event": Unavailable("no answer")})
     sending = asyncio.create_task(cluster.sender.run())
@@ -234,14 +234,14 @@ async def test_nobody_waits_for_an_event(monkeypatch: pytest.MonkeyPatch) -> Non
     assert [event["reason"] for event in cluster.events] == ["Training"]
 
 
-async def test_an_event_that_a_former_life_has_sent_is_sent() -> None:
+async def test_event_written_before_a_restart_is_not_retried() -> None:
     cluster = Cluster(failing={"create_event": AlreadyExists("events exists")})
     await cluster.carry_out(plan(EmitEvent(reason=Reason.TRAINING, message="m")))
     assert cluster.done[-1] == "publish"
 
 
 class TestCoalescing:
-    """Progress waits for its turn; what says something new does not."""
+    """Progress updates are rate-limited, while transitions are written promptly."""
 
     async def test_pure_progress_is_written_every_five_seconds(self) -> None:
         cluster = Cluster()
@@ -252,12 +252,12 @@ class TestCoalescing:
             cluster.now += seconds
             wait = await cluster.carry_out(plan(state=State.RUNNING, step=2), execute)
             assert cluster.done.count("write status") == 1
-        assert wait == pytest.approx(PROGRESS_SECONDS - 4.9), "it comes back when its turn has come"
+        assert wait == pytest.approx(PROGRESS_SECONDS - 4.9), "the next reconcile is when the write is due"
         cluster.now += wait
         await cluster.carry_out(plan(state=State.RUNNING, step=3), execute)
         assert cluster.done.count("write status") == 2 and cluster.body["status"]["progress"]["step"] == 3
 
-    async def test_who_is_the_slowest_may_change_each_moment(self) -> None:
+    async def test_straggler_change_counts_as_a_progress_update(self) -> None:
         cluster = Cluster()
         execute = cluster.execute()
         await cluster.carry_out(plan(step=1), execute)
@@ -266,7 +266,7 @@ class TestCoalescing:
         await cluster.carry_out(plan(step=1, slow_rank=slow), execute)
         assert cluster.done.count("write status") == 1
 
-    async def test_after_a_start_not_all_jobs_are_due_at_once(self) -> None:
+    async def test_progress_writes_are_delayed_after_startup(self) -> None:
         cluster = Cluster()
         execute = cluster.execute()
         cluster.now -= 100
@@ -275,7 +275,7 @@ class TestCoalescing:
         await cluster.carry_out(plan(state=State.PENDING, urgent=True, attempt=1), execute)
         assert "write status" in cluster.done
 
-    async def test_a_thousand_jobs_write_twenty_times_a_second_and_those_that_are_over_do_not_count(self) -> None:
+    async def test_progress_interval_scales_with_the_number_of_active_jobs(self) -> None:
         cluster = Cluster()
         execute = cluster.execute()
 
@@ -299,7 +299,7 @@ class TestCoalescing:
         cluster.now += PROGRESS_SECONDS + 0.1
         assert await is_written(3)
 
-    async def test_a_new_reason_is_written_at_once(self) -> None:
+    async def test_new_reason_is_written_promptly(self) -> None:
         cluster = Cluster()
         execute = cluster.execute()
         await cluster.carry_out(plan(reason="Training", step=1), execute)
@@ -315,7 +315,7 @@ class TestCoalescing:
             cluster.now += 0.02
         assert cluster.done.count("write status") == 2
 
-    async def test_what_is_urgent_is_written_always(self) -> None:
+    async def test_urgent_status_is_always_written(self) -> None:
         cluster = Cluster()
         execute = cluster.execute()
         for attempt in (1, 2, 3):
@@ -328,7 +328,7 @@ class TestCoalescing:
         assert await cluster.carry_out(same) == 30.0
         assert cluster.done == ["publish"]
 
-    async def test_a_job_that_moves_is_looked_at_for_its_progress(self) -> None:
+    async def test_job_with_connected_agents_is_polled_for_progress(self) -> None:
         cluster = Cluster()
         report = Report(boot="b", sequence=1, incarnation=0, attempt=1, state=AgentState.RUNNING)
         agent = Agent(pod_uid="p", report=report, connected=True, heartbeat_age_seconds=0.1)
@@ -341,7 +341,7 @@ class TestCoalescing:
         assert await cluster.carry_out(ended, world=world) == 30.0
 
 
-async def test_alerts_are_shown_what_is_persisted_and_nothing_else() -> None:
+async def test_alerts_see_only_persisted_statuses() -> None:
     cluster = Cluster()
     execute = cluster.execute()
     await cluster.carry_out(plan(urgent=True, attempt=1), execute)
@@ -350,7 +350,7 @@ async def test_alerts_are_shown_what_is_persisted_and_nothing_else() -> None:
     with pytest.raises(Unavailable):
         await cluster.carry_out(plan(urgent=True, attempt=2), execute)
     assert cluster.shown[-1].status.attempt == 1
-    # It had been written all the same: the stream says so, and the next pass shows it.
+    # The write succeeded after all. The watch delivers it, and the next pass forwards it.
     del cluster.failing["write_job_status"]
     cluster.jobs.update(job_body("u", 99, status={"state": "Pending", "attempt": 2}))
     cluster.body["metadata"]["resourceVersion"] = "99"
@@ -370,7 +370,7 @@ async def test_metrics_count_attempts_and_restarts() -> None:
     assert "deepseekjob_status_writes_total 2.0" in text
 
 
-async def test_a_spare_that_gets_a_slot_is_the_slots_pod_in_the_next_look() -> None:
+async def test_promoted_spare_is_cached_with_its_new_slot() -> None:
     cluster = Cluster()
     given = PromoteSpare(name="tiny-spare-3", uid="uid-tiny-spare-3", slot=1, incarnation=6)
     await cluster.carry_out(plan(given, urgent=True, next_incarnation=7))
@@ -380,12 +380,12 @@ async def test_a_spare_that_gets_a_slot_is_the_slots_pod_in_the_next_look() -> N
     assert (known.pod.slot, known.pod.incarnation) == (1, 6)
     cluster.failing["label_pod"] = NotFound("tiny-spare-3")
     await cluster.carry_out(plan(given, urgent=True, next_incarnation=8))
-    assert not cluster.pods.by_index("owner", "u"), "it went in between: the next look gives the slot to another"
+    assert not cluster.pods.by_index("owner", "u"), "a deleted spare is removed from the cache"
 
 
 @pytest.mark.parametrize("error", [Forbidden("POST /x: 403", "exceeded quota"), Unavailable("exceeded quota")])
-async def test_a_spare_that_is_refused_holds_nothing_up(error: KubeError) -> None:
-    """After an error the job would not be looked at for a while, and it trains."""
+async def test_rejected_spare_does_not_fail_the_reconcile(error: KubeError) -> None:
+    """An error would put a job that is training into reconcile backoff."""
     cluster = Cluster(failing={"create_pod": error})
     await cluster.carry_out(plan(CreatePod(slot=SPARE, incarnation=3), next_incarnation=4))
     assert cluster.obstacles.get_rejection("u") == "exceeded quota"

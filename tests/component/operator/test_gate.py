@@ -1,4 +1,4 @@
-"""Who may speak for a pod: a token for this job object, bound to a pod that is a current one of it."""
+"""Tests that an agent needs a token for its job that is bound to one of the job's current pods."""
 
 import asyncio
 from collections.abc import Collection
@@ -35,12 +35,12 @@ def record(name: str, slot: int = 0, incarnation: int = 0, owner: str = "u", job
 
 @dataclass
 class Cluster:
-    """What the gate asks."""
+    """This fake provides the authenticator's caches and TokenReview API."""
 
     watched: list[PodRecord] = field(default_factory=list)
     jobs: dict[str, Job] = field(default_factory=lambda: {"u": JOB})
     tokens: dict[tuple[str, str], str] = field(default_factory=dict)
-    """(token, audience) to pod name."""
+    """This maps a token and its audience to a pod name."""
     reviews: int = 0
     down: bool = False
     now: float = 0.0
@@ -102,14 +102,14 @@ async def test_an_incomplete_claim_costs_no_review(cluster: Cluster, missing: st
     assert cluster.reviews == 0
 
 
-async def test_a_token_for_another_job_object_does_not_hold(cluster: Cluster) -> None:
+async def test_token_for_another_job_is_rejected(cluster: Cluster) -> None:
     assert await refusal(cluster, claim(job_uid="u2")) == (401, "unauthenticated")
     assert await refusal(cluster, claim(job="other")) == (401, "unauthenticated")
     assert await refusal(cluster, claim(token=FORGED)) == (401, "unauthenticated")
 
 
-async def test_a_token_for_this_job_from_a_pod_of_another(cluster: Cluster) -> None:
-    """Whoever may create pods may ask for any audience; what the pod is, is another matter."""
+async def test_pod_of_another_job_is_rejected_despite_a_valid_audience(cluster: Cluster) -> None:
+    """Anyone who can create pods can request any audience, so pod ownership must be checked too."""
     cluster.watched = [record("tiny-0-0", owner="u2")]
     assert await refusal(cluster) == (403, "wrong-job")
     cluster.watched = [record("tiny-0-0", owner="")]
@@ -118,14 +118,14 @@ async def test_a_token_for_this_job_from_a_pod_of_another(cluster: Cluster) -> N
     assert await refusal(cluster) == (403, "wrong-job")
 
 
-async def test_a_replaced_pod_is_refused_however_alive(cluster: Cluster) -> None:
+async def test_replaced_pod_is_rejected(cluster: Cluster) -> None:
     cluster.watched.append(record("tiny-0-5", incarnation=5))
     assert await refusal(cluster) == (403, "replaced-pod")
     cluster.watched[1] = record("tiny-1-5", slot=1, incarnation=5)
     assert (await gate(cluster).admit(CLAIM)).incarnation == 0, "another slot's pod replaces nothing here"
 
 
-async def test_a_peer_that_is_replaced_later_is_refused_then(cluster: Cluster) -> None:
+async def test_connected_pod_is_rejected_once_it_is_replaced(cluster: Cluster) -> None:
     one = gate(cluster)
     peer = await one.admit(CLAIM)
     one.check(peer)
@@ -134,8 +134,8 @@ async def test_a_peer_that_is_replaced_later_is_refused_then(cluster: Cluster) -
         one.check(peer)
 
 
-async def test_a_spare_may_speak_and_gets_a_slot(cluster: Cluster) -> None:
-    """Under a later number than the pod that the slot had, which is then the one that was replaced."""
+async def test_spare_stays_authorized_after_promotion(cluster: Cluster) -> None:
+    """The promoted spare gets a higher incarnation than the pod that it replaces."""
     lost = record("tiny-1-5", slot=1, incarnation=5)
     cluster.watched = [record("tiny-0-0", slot=SPARE), record("tiny-spare-4", slot=SPARE, incarnation=4), lost]
     one = gate(cluster)
@@ -149,7 +149,7 @@ async def test_a_spare_may_speak_and_gets_a_slot(cluster: Cluster) -> None:
         one.check(peer)
 
 
-async def test_a_pod_that_is_gone_is_refused_though_its_token_still_holds(cluster: Cluster) -> None:
+async def test_deleted_pod_is_rejected_despite_a_valid_token(cluster: Cluster) -> None:
     cluster.watched = []
     assert await refusal(cluster) == (403, "gone-pod")
     namesake = record("tiny-0-0")
@@ -177,12 +177,12 @@ async def test_review_must_confirm_the_pod_in_the_token(cluster: Cluster) -> Non
     assert await refusal(cluster) == (401, "unauthenticated")
 
 
-async def test_a_server_that_does_not_answer_is_no_verdict(cluster: Cluster) -> None:
+async def test_unavailable_api_server_returns_503(cluster: Cluster) -> None:
     cluster.down = True
     assert await refusal(cluster) == (503, "unavailable")
 
 
-async def test_reviews_are_remembered_for_a_short_while(cluster: Cluster) -> None:
+async def test_only_successful_reviews_are_cached(cluster: Cluster) -> None:
     one = gate(cluster)
     await one.admit(CLAIM)
     cluster.now = REVIEW_SECONDS - 1
@@ -194,7 +194,7 @@ async def test_reviews_are_remembered_for_a_short_while(cluster: Cluster) -> Non
     for _ in range(2):
         with pytest.raises(Refused):
             await one.admit(claim(token=FORGED))
-    assert cluster.reviews == 4, "a refusal is not remembered: the token may be good in a moment"
+    assert cluster.reviews == 4, "a failed review is not cached"
 
 
 @pytest.mark.parametrize(("namespace", "incarnation"), [("hostile", 5), ("team", 8)])

@@ -1,4 +1,4 @@
-"""A GPU breaks under a job: its agent tells of it, and the operator blames and moves its pod. Only NVIDIA's driver is played."""
+"""Tests that an agent reports a GPU fault and the operator moves its pod. Only the NVIDIA driver is faked."""
 
 import os
 import signal
@@ -30,12 +30,12 @@ def nodes(api: ApiServer) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("nodes")
-async def test_a_broken_gpu_is_blamed_for_a_rank_that_ends_elsewhere(
+async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     install_driver(tmp_path)
     (tmp_path / "rank.py").write_text("import signal\nsignal.pause()")
-    # Each agent finds a recording of its own in the folder in which it runs.
+    # Each agent reads its own recording from its working directory.
     driver = {"LD_LIBRARY_PATH": str(tmp_path), "NVML_RECORDING": "recording"}
     pods = Pods(job, tmp_path, driver, tmp_path / "rank.py")
     await operator.start()
@@ -50,14 +50,16 @@ async def test_a_broken_gpu_is_blamed_for_a_rank_that_ends_elsewhere(
         await job.has("it runs", state="Running", attempt=1)
         says(tmp_path / "tiny-1-1", "0 95")
         told = {"type": "GpuFault", "status": "True"}
-        await eventually("it is told", lambda: [c for c in job.status()["conditions"] if told.items() <= c.items()])
-        (rank,) = await eventually("a rank lives", pods.agents["tiny-0-0"].ranks)
+        await eventually(
+            "the fault is reported", lambda: [c for c in job.status()["conditions"] if told.items() <= c.items()]
+        )
+        (rank,) = await eventually("a rank is running", pods.agents["tiny-0-0"].ranks)
         os.kill(rank, signal.SIGKILL)
         status = await job.has("a new attempt", attempt=2)
         failure = status["lastFailure"]
         assert (failure["reason"], failure["slot"], failure["node"]) == ("GpuFault", 1, "broken"), failure
         assert "XID 95" in failure["message"] and status["restarts"]["hardware"] == 1
-        await eventually("its pod is made anew", lambda: "tiny-1-2" in job.pods())
+        await eventually("the pod is replaced", lambda: "tiny-1-2" in job.pods())
         assert job.pods()["tiny-1-2"]["metadata"]["annotations"][ANNOTATION_AVOID] == "broken"
     finally:
         pods.stop()

@@ -1,4 +1,4 @@
-"""The hub over real sockets and TLS; who may connect is decided by a function of the test."""
+"""Tests for the agent server over real sockets and TLS, with fake authentication."""
 
 import asyncio
 import logging
@@ -27,12 +27,12 @@ REPORT = Report(boot="b1", sequence=1, incarnation=0, attempt=1, state=AgentStat
 
 @dataclass
 class Harness:
-    """A hub on a free port, with what it called."""
+    """This harness runs an agent server on a free port and records its callbacks."""
 
     peers: dict[str, Peer] = field(default_factory=lambda: {"t0": PEER, "t1": OTHER})
-    """By token."""
+    """The pod identities are keyed by token."""
     replaced: set[str] = field(default_factory=set)
-    """Pod UIDs that are not current any more."""
+    """The pods with these UIDs have been replaced."""
     holds_lease: bool = True
     changes: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
@@ -43,7 +43,7 @@ class Harness:
 
     async def admit(self, claim: Claim) -> Peer:
         if claim.token not in self.peers:
-            raise Refused(401, "unauthenticated", "the token does not hold", claim.remote)
+            raise Refused(401, "unauthenticated", "the token is invalid", claim.remote)
         return self.peers[claim.token]
 
     def check(self, peer: Peer) -> None:
@@ -92,17 +92,17 @@ async def directive(socket: aiohttp.ClientWebSocketResponse) -> Directive:
 
 
 async def closing(socket: aiohttp.ClientWebSocketResponse) -> tuple[int | None, str]:
-    """The close code that the hub ends the connection with, and its words."""
+    """Wait for the server to close the connection, and return the close code and reason."""
     message = await socket.receive(timeout=10)
     assert message.type is aiohttp.WSMsgType.CLOSE, message
     return message.data, message.extra or ""
 
 
 def refusals(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.getMessage() for record in caplog.records if record.getMessage().startswith("refused")]
+    return [record.getMessage() for record in caplog.records if record.getMessage().startswith("rejected agent")]
 
 
-async def test_a_report_is_kept_and_answered(harness: Harness) -> None:
+async def test_report_is_stored_and_answered(harness: Harness) -> None:
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
@@ -126,12 +126,12 @@ async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(ha
     assert await directive(socket) == second, "an equal directive was pushed again"
 
 
-async def test_without_the_lease_no_directive_leaves(harness: Harness) -> None:
+async def test_no_directive_is_sent_without_the_lease(harness: Harness) -> None:
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     harness.holds_lease = False
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("the report is kept", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.holds_lease = True
     harness.hub.publish(JOB, {"pod-0": Directive(attempt=2, run=False, slot=0)})
     assert (await directive(socket)).attempt == 2
@@ -142,21 +142,23 @@ async def test_a_pod_that_the_plan_does_not_name_gets_no_directive(harness: Harn
     harness.hub.publish(JOB, {"pod-1": Directive(attempt=1, run=True, slot=1)})
     left_out, named = await harness.connect("t0"), await harness.connect("t1")
     await left_out.send_bytes(messages.encode(REPORT))
-    await eventually("the first report is kept", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the first report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
     await named.send_bytes(messages.encode(replace_report(incarnation=1)))
     assert (await directive(named)).slot == 1
     with pytest.raises(TimeoutError):
         await left_out.receive(timeout=0.2)
 
 
-async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
+async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) -> None:
     socket = await harness.connect()
     await eventually("connected", lambda: len(harness.changes) == 1)
 
     async def wakes(report: Report) -> int:
         before = len(harness.changes)
         await socket.send_bytes(messages.encode(report))
-        await eventually("taken", lambda: harness.hub.agents(JOB)["pod-0"].report.sequence == report.sequence)
+        await eventually(
+            "the report is stored", lambda: harness.hub.agents(JOB)["pod-0"].report.sequence == report.sequence
+        )
         return len(harness.changes) - before
 
     await socket.send_bytes(messages.encode(REPORT))
@@ -172,7 +174,7 @@ async def test_only_what_matters_wakes_the_job(harness: Harness) -> None:
     assert await wakes(replace_report(sequence=5, ranks=(rank,), **stepping)) == 1, "an exit code"
     held = (CheckpointId(2, 1),)
     assert await wakes(replace_report(sequence=6, ranks=(rank,), local_checkpoints=held, **stepping)) == 1, (
-        "a held checkpoint"
+        "a new snapshot"
     )
     line = LogObservation(name="boom", watched_seconds=9.0, seen_seconds_ago=0.1)
     assert (
@@ -211,14 +213,14 @@ async def test_the_newest_connection_of_a_pod_wins(harness: Harness) -> None:
 @pytest.mark.parametrize(
     "garbage", [b"\x00\xff not json", b"{}", b'{"boot": 7}', b"[]", b'{"boot":"b","sequence":1,"incarnation":0'],
 )  # fmt: skip
-async def test_garbage_is_refused_and_the_hub_stays_up(
+async def test_malformed_report_is_rejected_and_the_server_keeps_running(
     harness: Harness, garbage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
         socket = await harness.connect()
         await socket.send_bytes(garbage)
         code, words = await closing(socket)
-        assert code == CLOSE_MALFORMED and "no report" in words
+        assert code == CLOSE_MALFORMED and "invalid report" in words
     assert harness.refusals == ["garbage"] * 3 and len(refusals(caplog)) == 1, "logged once"
     await serves(harness)
 
@@ -234,14 +236,14 @@ async def test_an_oversize_message_is_refused(harness: Harness, caplog: pytest.L
     await serves(harness)
 
 
-async def test_the_largest_report_is_taken(harness: Harness) -> None:
+async def test_largest_allowed_report_is_accepted(harness: Harness) -> None:
     socket = await harness.connect()
     text = messages.encode(REPORT)
     await socket.send_bytes(text + b" " * (messages.MAX_REPORT_BYTES - 1024 - len(text)))
-    await eventually("taken", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
 
 
-async def test_an_unknown_token_is_refused_with_a_sentence(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unknown_token_is_rejected_and_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(3):
         with pytest.raises(aiohttp.WSServerHandshakeError) as refusal:
             await harness.connect("stolen")
@@ -250,12 +252,10 @@ async def test_an_unknown_token_is_refused_with_a_sentence(harness: Harness, cap
     await serves(harness)
 
 
-async def test_a_pod_that_is_replaced_meanwhile_is_not_listened_to(
-    harness: Harness, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_reports_from_a_replaced_pod_are_rejected(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("heard", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.replaced.add("pod-0")
     for sequence in (2, 3, 4):
         await socket.send_bytes(messages.encode(replace_report(sequence=sequence, attempt=7)))
@@ -267,7 +267,7 @@ async def test_a_pod_that_is_replaced_meanwhile_is_not_listened_to(
     await serves(harness)
 
 
-async def test_a_report_in_the_name_of_another_incarnation_is_refused(harness: Harness) -> None:
+async def test_report_with_the_wrong_incarnation_is_rejected(harness: Harness) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(replace_report(incarnation=4)))
     assert (await closing(socket))[0] == CLOSE_REFUSED
@@ -277,7 +277,7 @@ async def test_a_report_in_the_name_of_another_incarnation_is_refused(harness: H
 async def test_a_pod_that_is_gone_is_forgotten(harness: Harness) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("heard", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
     harness.hub.forget_pod(JOB, "pod-0")
     assert (await closing(socket))[0] == CLOSE_REFUSED
     assert harness.hub.agents(JOB) == {} and harness.hub.connected == 0
@@ -292,7 +292,7 @@ async def test_a_plain_request_is_answered(harness: Harness) -> None:
     await serves(harness)
 
 
-async def test_bytes_that_are_no_tls_do_not_stop_it(harness: Harness) -> None:
+async def test_non_tls_traffic_does_not_stop_the_server(harness: Harness) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     writer.write(b"GET / HTTP/1.1\r\n\r\n" * 100)
     await reader.read()
@@ -308,16 +308,16 @@ async def test_another_authority_is_not_trusted(harness: Harness) -> None:
             await session.get(f"https://127.0.0.1:{harness.port}{messages.PATH}")
 
 
-async def test_a_stop_tells_the_agents(harness: Harness) -> None:
+async def test_shutdown_asks_agents_to_reconnect(harness: Harness) -> None:
     socket = await harness.connect()
     stopping = asyncio.create_task(harness.hub.stop())
     code, words = await closing(socket)
-    assert code == aiohttp.WSCloseCode.GOING_AWAY and "connect again" in words
+    assert code == aiohttp.WSCloseCode.GOING_AWAY and "reconnect later" in words
     await stopping
 
 
 async def serves(harness: Harness) -> None:
-    """The hub answers a good agent."""
+    """Assert that the server still responds to a valid agent."""
     harness.hub.publish(JOB, {"pod-1": Directive(attempt=5, run=True, slot=1)})
     socket = await harness.connect("t1")
     await socket.send_bytes(messages.encode(replace_report(incarnation=1)))

@@ -1,4 +1,4 @@
-"""The cache of jobs and the minute's sweep: newest version wins, what vanished is retired, a dead stream is noticed."""
+"""Tests for the job cache and the periodic resync."""
 
 import copy
 from dataclasses import replace
@@ -28,7 +28,7 @@ def key(uid: str, version: int, name: str = "tiny") -> JobKey:
     return JobKey(namespace="team", name=name, uid=uid, resource_version=str(version))
 
 
-def test_a_job_never_gets_older() -> None:
+def test_older_job_version_is_ignored() -> None:
     jobs = JobCache()
     assert jobs.update(job_body("u", 7, status={"attempt": 2}))
     assert not jobs.update_from_watch(job_body("u", 5, status={"attempt": 1})), "the stream is behind our own write"
@@ -49,25 +49,25 @@ def test_a_name_belongs_to_its_newest_object() -> None:
     assert jobs.find_uid("team", "tiny") is None
 
 
-def test_a_list_retires_what_it_lacks_but_not_what_is_younger() -> None:
+def test_list_removes_missing_jobs_but_keeps_newer_ones() -> None:
     jobs = JobCache()
     for uid, version in (("gone", 5), ("listed", 6), ("young", 30)):
         jobs.update_from_watch(job_body(uid, version))
     assert jobs.compare(20, [key("listed", 6)]) == (["gone"], [])
 
 
-def test_a_stream_that_owes_a_change_grows_old_and_is_read_around() -> None:
+def test_watch_lag_grows_until_a_missed_change_arrives() -> None:
     clock = Clock()
     jobs = JobCache(clock)
     jobs.update_from_watch(job_body("u", 5))
     assert jobs.compare(20, [key("u", 9)]) == ([], [key("u", 9)])
     jobs.update(job_body("u", 9))
     clock.now = 400.0
-    assert jobs.watch_lag_seconds() == 400.0, "a live read is no sign of life of the stream"
+    assert jobs.watch_lag_seconds() == 400.0, "a direct read does not reset the watch lag"
     jobs.compare(30, [key("u", 25)])
-    assert jobs.watch_lag_seconds() == 400.0, "it has owed the first change all the time"
+    assert jobs.watch_lag_seconds() == 400.0, "the lag counts from the first missed change"
     jobs.update_from_watch(job_body("u", 9))
-    assert jobs.watch_lag_seconds() == 0.0, "it lives, though it is a little behind"
+    assert jobs.watch_lag_seconds() == 0.0, "the watch is making progress"
     jobs.update_from_watch(job_body("u", 25))
     assert jobs.compare(30, [key("u", 25)]) == ([], []) and jobs.watch_lag_seconds() == 0.0
 
@@ -81,7 +81,7 @@ def test_our_own_write_does_not_hide_a_dead_stream() -> None:
     clock.now = 301.0
     assert jobs.watch_lag_seconds() == 301.0
     jobs.compare(21, [])
-    assert jobs.watch_lag_seconds() == 0.0, "a job that is gone is owed by nobody"
+    assert jobs.watch_lag_seconds() == 0.0, "a deleted job does not count as lag"
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def bodies() -> dict[str, dict[str, Any]]:
 
 
 class Cluster:
-    """What the sweep reads, and what it did."""
+    """This fake serves jobs to the resync and records its callbacks."""
 
     def __init__(self, clock: Clock) -> None:
         self.version = 10
@@ -125,7 +125,7 @@ class Cluster:
         self.jobs.remove(uid)
 
 
-async def test_the_sweep_does_what_the_stream_failed_to() -> None:
+async def test_resync_applies_missed_changes() -> None:
     clock = Clock()
     cluster = Cluster(clock)
     cluster.jobs.update_from_watch(job_body("deleted", 3, name="b"))
@@ -138,7 +138,7 @@ async def test_the_sweep_does_what_the_stream_failed_to() -> None:
     assert cluster.sweep.age() == 299.0
 
 
-async def test_a_sweep_that_never_succeeds_grows_old() -> None:
+async def test_watch_age_grows_without_a_successful_resync() -> None:
     clock = Clock()
     cluster = Cluster(clock)
     clock.now = INTERVAL_SECONDS * 2

@@ -1,4 +1,4 @@
-"""The calls to the API server: their form, the rights they need, and that writes need the Lease."""
+"""Tests for the Kubernetes client's requests, its RBAC rules and its leadership check before writes."""
 
 import re
 from collections.abc import AsyncGenerator, Callable
@@ -24,11 +24,11 @@ PATH = re.compile(
 
 @dataclass
 class Recorder:
-    """A transport that answers the same to everything and remembers who asked for what."""
+    """This fake transport records each request and returns a fixed response."""
 
     calls: list[tuple[str, str, Any]] = field(default_factory=list)
     used: set[tuple[str, str, str]] = field(default_factory=set)
-    """(API group, resource with subresource, verb)."""
+    """Each entry is an API group, a resource with its subresource, and a verb."""
     seconds: list[float] = field(default_factory=list)
 
     async def call(
@@ -48,7 +48,7 @@ class Recorder:
         self.seconds.append(seconds)
         return msgspec.json.encode(ANSWER | {"webhooks": [{"clientConfig": {}}]})
 
-    async def lines(self, path: str, query: Query, silence_seconds: float) -> AsyncGenerator[bytes]:
+    async def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         assert ("watch", "true") in query and ("allowWatchBookmarks", "true") in query
         self._record("GET", path, None, "", watch=True)
         nothing: list[bytes] = []
@@ -93,7 +93,7 @@ async def all_calls(one: Kube) -> None:
     await one.update_lease({}, 1.0)
 
 
-async def test_the_rules_are_the_calls() -> None:
+async def test_rbac_rules_match_the_api_calls() -> None:
     recorder = Recorder()
     one = Kube(recorder, lambda: True, write_seconds=10.0)
     await all_calls(one)
@@ -122,17 +122,17 @@ async def test_nothing_is_written_without_the_lease(name: str) -> None:
         await getattr(Kube(recorder, lambda: False, write_seconds=10.0), name)(*WRITES[name])
     assert recorder.calls == []
     await getattr(Kube(recorder, lambda: True, write_seconds=3.5), name)(*WRITES[name])
-    assert recorder.seconds == [3.5], "no write may be under way when a successor takes the Lease"
+    assert recorder.seconds == [3.5], "writes must time out before a new leader takes over"
 
 
 async def test_admission_webhooks_are_waited_for() -> None:
-    """They may take 30 s, and the server asks none for a caller who has gone."""
+    """A webhook may take 30 s, and the API server cancels the request if the client disconnects."""
     recorder = Recorder()
     await Kube(recorder, lambda: True, write_seconds=3.5).create_pod("team", {}, wait_for_admission=True)
     assert recorder.seconds[0] > 30
 
 
-async def test_a_status_write_replaces_the_whole_and_names_the_version() -> None:
+async def test_status_write_replaces_the_status_with_a_version_precondition() -> None:
     recorder = Recorder()
     await Kube(recorder, lambda: True, 10.0).write_job_status("team", "tiny", "7", {"state": "Running"})
     (call,) = recorder.calls
@@ -146,7 +146,7 @@ async def test_a_status_write_replaces_the_whole_and_names_the_version() -> None
     )
 
 
-async def test_deletions_name_the_uid_and_leave_children_to_the_collector() -> None:
+async def test_deletions_use_a_uid_precondition_and_background_propagation() -> None:
     recorder = Recorder()
     one = Kube(recorder, lambda: True, 10.0)
     await one.delete_pod("team", "p", "u", 0)
@@ -173,10 +173,10 @@ async def test_a_review_counts_only_for_its_audience() -> None:
     assert await review("t", "mine") == {"authentication.kubernetes.io/pod-uid": ("u",)}
     assert await review("t", "other") is None
     one.status = {"authenticated": True, "user": {"extra": extra}}
-    assert await review("t", "mine") is None, "a server that knows no audiences says nothing about this one"
+    assert await review("t", "mine") is None, "a review without audiences is not accepted"
     one.status = {"authenticated": False, "error": "expired"}
     assert await review("t", "mine") is None
 
 
-def test_selectors() -> None:
+def test_only_pods_are_filtered_by_label() -> None:
     assert client._selector(PODS) == [("labelSelector", "ciuic.io/job")] and client._selector(NODES) == []

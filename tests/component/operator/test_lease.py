@@ -1,4 +1,4 @@
-"""The Lease: one holder, a dead one is waited out, another release is refused, a lost one stops everything."""
+"""Tests for acquiring, renewing, losing and releasing the leader election Lease."""
 
 import asyncio
 import copy
@@ -18,7 +18,7 @@ SECONDS = 0.5
 
 @pytest.fixture(autouse=True)
 async def leaps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The event loop's time is a number that leaps to when something is due next: no pause of the machine is in it."""
+    """Run the event loop in virtual time that jumps to the next timer, so that system load has no effect."""
     loop: Any = asyncio.get_running_loop()
     now, select = loop.time(), loop._selector.select
 
@@ -33,16 +33,16 @@ async def leaps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class Server:
-    """The Lease object of a cluster."""
+    """This fake API server stores one Lease."""
 
     body: dict[str, Any] | None = None
     version: int = 0
     failing: Exception | None = None
     writes: list[str] = field(default_factory=list)
-    """Holders in the order of their writes."""
+    """This lists the holder identity of each write, in order."""
     looks: int = 0
     gone: set[str] = field(default_factory=set)
-    """Pods, by name and UID."""
+    """These pods are deleted. Each entry has the form namespace/name/UID."""
 
     async def get_lease(self, seconds: float) -> dict[str, Any] | None:
         self.looks += 1
@@ -118,28 +118,28 @@ async def test_a_free_lease_is_taken_and_renewed() -> None:
     assert server.spec["leaseTransitions"] == 1 and one.is_held()
 
 
-async def test_without_renewal_it_stops_being_held_before_others_may_take_it() -> None:
+async def test_leadership_ends_before_the_lease_expires() -> None:
     server, now = Server(), [0.0]
     one = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=30.0, clock=lambda: now[0])
     await one.acquire()
     now[0] = 19.9
     assert one.is_held()
     now[0] = 20.1
-    assert not one.is_held(), "ten seconds are left for a write that is under way"
+    assert not one.is_held(), "ten seconds remain for writes in flight"
 
 
-async def test_a_stale_lease_of_the_own_release_is_waited_out() -> None:
+async def test_stale_lease_is_acquired_after_it_expires() -> None:
     server = Server()
     await lease(server, pod="dead").acquire()
     successor = lease(server, pod="pod-2")
     started = asyncio.get_running_loop().time()
     await within(5, successor)
-    assert asyncio.get_running_loop().time() - started > 0.9, "the second that the Lease itself says"
+    assert asyncio.get_running_loop().time() - started > 0.9, "the duration stored in the Lease applies"
     assert successor.is_held() and server.spec["leaseTransitions"] == 2
 
 
-async def test_a_holder_whose_pod_is_gone_is_not_waited_out() -> None:
-    """Deleted by force: the server refuses its token, so it can not give the Lease up."""
+async def test_lease_of_a_deleted_pod_is_acquired_early() -> None:
+    """A force-deleted pod cannot release the Lease, because its token is no longer valid."""
     server = Server(gone={"ns/dead-name/dead"})
     await lease(server, pod="dead").acquire()
     started = asyncio.get_running_loop().time()
@@ -147,18 +147,18 @@ async def test_a_holder_whose_pod_is_gone_is_not_waited_out() -> None:
     assert SECONDS * 0.3 < asyncio.get_running_loop().time() - started < SECONDS * 0.5
 
 
-async def test_the_pod_of_who_held_it_before_says_nothing() -> None:
+async def test_pod_annotation_of_a_previous_holder_is_ignored() -> None:
     server = Server(gone={"ns/old-name/old"})
     await lease(server, pod="old").acquire()
     assert server.body is not None
     server.body["spec"]["holderIdentity"] = "ns/a/new/p1"
     started = asyncio.get_running_loop().time()
     await within(5, lease(server, pod="pod-2"))
-    assert asyncio.get_running_loop().time() - started > 0.9, "it is waited out"
+    assert asyncio.get_running_loop().time() - started > 0.9, "the Lease must expire first"
 
 
-async def test_one_that_still_renews_holds_it_though_its_pod_is_gone() -> None:
-    """The server knows a token for some seconds more."""
+async def test_deleted_pod_keeps_the_lease_while_it_renews() -> None:
+    """The API server caches a token for a few seconds after its pod is deleted."""
     server = Server(gone={"ns/pod-1-name/pod-1"})
     holder = lease(server)
     await holder.acquire()
@@ -166,7 +166,7 @@ async def test_one_that_still_renews_holds_it_though_its_pod_is_gone() -> None:
         await within(2.5, lease(server, pod="pod-2"))
 
 
-async def test_a_living_holder_of_the_own_release_is_waited_for() -> None:
+async def test_candidate_waits_for_a_running_leader_of_the_same_release() -> None:
     server = Server()
     holder, second = lease(server), lease(server, pod="pod-2")
     await holder.acquire()
@@ -180,7 +180,7 @@ async def test_a_living_holder_of_the_own_release_is_waited_for() -> None:
     assert second.is_held()
 
 
-async def test_a_living_holder_of_another_release_is_named() -> None:
+async def test_running_leader_of_another_release_is_reported() -> None:
     server = Server()
     holder = lease(server, release="prod/first")
     await holder.acquire()
@@ -206,14 +206,14 @@ async def test_a_restarted_container_need_not_wait() -> None:
     assert again.is_held() and server.looks == 2
 
 
-async def test_outside_a_cluster_nothing_tells_two_processes_apart() -> None:
+async def test_processes_outside_a_cluster_do_not_share_an_identity() -> None:
     server = Server()
     await lease(server, pod="", process="p1").acquire()
     with pytest.raises(TimeoutError):
         await within(SECONDS * 0.5, lease(server, pod="", process="p2"))
 
 
-async def test_a_given_up_lease_is_free_at_once() -> None:
+async def test_released_lease_is_available_immediately() -> None:
     server = Server()
     one = lease(server, release="prod/first")
     await one.acquire()
@@ -234,14 +234,14 @@ async def test_a_lease_that_another_took_is_lost() -> None:
         looks = server.looks
         with pytest.raises(LeaseLost, match="ns/b/x/y"):
             await asyncio.wait_for(keeping, 5)
-        assert server.looks == looks + 1, "nobody else says first that writes are refused"
+        assert server.looks == looks + 1, "the loss is detected with a single read"
     assert not one.is_held()
     await one.release()
-    assert server.spec["holderIdentity"] == "ns/b/x/y", "what is another's is not given up"
+    assert server.spec["holderIdentity"] == "ns/b/x/y", "another holder's Lease is not released"
 
 
-async def test_it_is_given_up_though_the_answer_to_its_last_renewal_was_lost() -> None:
-    """It was stored. A new operator would else wait until the Lease has run out."""
+async def test_lease_is_released_after_a_lost_renewal_response() -> None:
+    """The renewal was stored, so the release conflicts at first and must be retried."""
     server = Server()
     one = lease(server)
     await one.acquire()
@@ -251,13 +251,13 @@ async def test_it_is_given_up_though_the_answer_to_its_last_renewal_was_lost() -
     assert server.spec["holderIdentity"] == ""
 
 
-async def test_what_was_never_held_is_not_given_up() -> None:
+async def test_release_without_leadership_writes_nothing() -> None:
     server = Server()
     await lease(server).release()
     assert server.writes == []
 
 
-async def test_an_annotation_by_somebody_is_no_loss() -> None:
+async def test_concurrent_annotation_does_not_lose_the_lease() -> None:
     server = Server()
     one = lease(server)
     await one.acquire()
@@ -271,7 +271,7 @@ async def test_an_annotation_by_somebody_is_no_loss() -> None:
         assert not keeping.done() and one.is_held()
 
 
-async def test_a_server_that_does_not_answer_costs_the_lease_only_after_a_while() -> None:
+async def test_lease_survives_only_a_short_api_server_outage() -> None:
     server = Server()
     one = lease(server)
     await one.acquire()
@@ -288,7 +288,7 @@ async def test_a_server_that_does_not_answer_costs_the_lease_only_after_a_while(
     assert not one.is_held()
 
 
-async def test_a_start_waits_for_the_server_but_not_for_rights() -> None:
+async def test_acquire_retries_outages_but_not_permission_errors() -> None:
     server = Server(failing=Unavailable("no answer"))
     one = lease(server)
     acquiring = asyncio.create_task(one.acquire())

@@ -1,6 +1,6 @@
-"""A healthy job that does all that watchdogs take for a hang: it is left alone. Real ranks, agents, operator and S3 server.
+"""A healthy job with long pauses must not be restarted. The test uses real ranks, agents, operator and S3 server.
 
-Three minutes of it in every run of the tests; two hours, for the record, with `make soak`.
+It runs for three minutes in the regular suite and for two hours with `make soak`.
 """
 
 import asyncio
@@ -25,11 +25,11 @@ RANK = WORKLOADS / "uneven_rank.py"
 @pytest.mark.parametrize(
     ("minutes", "pause_seconds", "step_seconds", "stall_seconds"),
     [
-        (3, 33, 0.2, 40),  # the shortest limit is 30 s
+        (3, 33, 0.2, 40),  # The shortest phase timeout is 30 s.
         pytest.param(120, 60, 2.0, 180, marks=[pytest.mark.soak, pytest.mark.timeout(9000)]),
     ],
 )
-async def test_pauses_are_no_hangs(
+async def test_long_phases_are_not_detected_as_hangs(
     operator: OperatorProcess,
     job: LiveJob,
     tmp_path: Path,
@@ -47,7 +47,7 @@ async def test_pauses_are_no_hangs(
     pods = Pods(job, tmp_path, s3.environment() | pauses, RANK)
 
     def seen() -> dict[str, Any]:
-        if operator.has_ended():  # its Lease is lost when the machine has no time for it; a kubelet starts it again
+        if operator.has_ended():  # Under load it can lose its Lease. Restart it as the kubelet would.
             operator.launch()
         return job.status()
 
@@ -71,7 +71,7 @@ async def test_pauses_are_no_hangs(
         job.apply(training=training, checkpoint=checkpoint)
         await job.has_pods("tiny-0-0", "tiny-1-1")
         pods.start()
-        # Until the pace of a step is known its limit is ten minutes and more.
+        # The step timeout is at least ten minutes until the step duration has been learned.
         while "step" not in {pace["phase"] for pace in seen().get("internal", {}).get("phaseDurations", ())}:
             pods.refresh_tokens()
             await asyncio.sleep(1.0)
@@ -86,7 +86,7 @@ async def test_pauses_are_no_hangs(
             status = seen()
             assert status["attempt"] <= 1 and status["restarts"]["total"] == 0, str(status)
             await asyncio.sleep(1.0)
-        await eventually("a checkpoint is in S3, and the operator hears both", is_well, 600.0)
+        await eventually("a checkpoint is in S3 and both agents are connected", is_well, 600.0)
         status = seen()
         assert status["attempt"] == 1 and status["restarts"]["total"] == 0
         stood = [message for reason, message in job.events() if reason == "Stalled"]

@@ -1,4 +1,4 @@
-"""Two thousand steps with all that befalls a run: it learns what it learns without. Real ranks, agents, operator, S3 server."""
+"""Faults during 2,000 steps must not change the training result. The test uses real ranks, agents, operator and S3 server."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ RUN_SECONDS = 1800.0
 
 
 class Run:
-    """One job from its first step to its last."""
+    """This runs one training job with its own pods and S3 server."""
 
     def __init__(self, job: LiveJob, data: Path, folder: Path, seed: int, environment: dict[str, str]) -> None:
         folder.mkdir()
@@ -73,7 +73,7 @@ class Run:
         await eventually(f"step {step}", lambda: max(self.losses(), default=0) >= step, RUN_SECONDS, pause=0.2)
 
     async def ends(self) -> float:
-        """The loss on the held-out part."""
+        """Wait for the job to complete and return its evaluation loss."""
         status = await self._job.has("it completes", RUN_SECONDS, state="Complete")
         assert status["progress"]["step"] == STEPS
         return float(status["progress"]["evalLoss"])
@@ -85,19 +85,19 @@ class Run:
         ]
 
     def losses(self) -> dict[int, float]:
-        """Of each step as it counts in the end: the newest attempt's."""
+        """Return the loss of each step from the latest attempt that ran it."""
         return {record["step"]: record["loss"] for record in self.records("step")}
 
     def verdicts(self) -> set[tuple[int, str]]:
-        """Of the guards, with the step."""
+        """Return the step and verdict of each triggered training guard."""
         return {(record["step"], record["verdict"]) for record in self.records("guard")}
 
     def quarantined(self) -> list[int]:
-        """Steps of the checkpoints that could not be read."""
+        """Return the steps of the checkpoints that were quarantined as unreadable."""
         return [checkpoint["step"] for checkpoint in self._job.status().get("checkpoints", {}).get("quarantined", [])]
 
     def kill_rank(self) -> None:
-        """That of slot 1."""
+        """Kill the rank in slot 1."""
         for pid in self.pods.agents["tiny-1-1"].ranks():
             os.kill(pid, signal.SIGKILL)
 
@@ -107,7 +107,7 @@ class Run:
 
 
 async def kept_alive(operator: OperatorProcess) -> None:
-    """It ends when the machine has no time for its Lease; a kubelet starts it again."""
+    """Restart the operator whenever it exits, as the kubelet would. It can lose its Lease under load."""
     while True:
         if operator.has_ended():
             operator.launch()
@@ -142,12 +142,12 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-async def test_faults_change_nothing_that_is_learned(operator: OperatorProcess, new_run: NewRun, data: Path) -> None:
+async def test_faults_do_not_change_the_training_result(operator: OperatorProcess, new_run: NewRun, data: Path) -> None:
     await operator.start()
     keeping = asyncio.create_task(kept_alive(operator))
     clean: dict[int, tuple[float, dict[int, float]]] = {}
     ordinary: dict[int, set[tuple[int, str]]] = {}
-    """Steps of undisturbed runs that the guards had something to say of: on some processors a seed has a spike."""
+    """These guards triggered in fault-free runs, because some seeds have a loss spike on some CPUs."""
     for seed in SEEDS:
         run = new_run(f"clean-{seed}", seed)
         await run.start()
@@ -169,7 +169,7 @@ async def test_faults_change_nothing_that_is_learned(operator: OperatorProcess, 
     await run.reaches(200)
     run.kill_rank()
     await run.reaches(500)
-    await eventually("that checkpoint is in S3", lambda: newest(run.s3)[0] >= 500)  # so that none comes in between
+    await eventually("that checkpoint is in S3", lambda: newest(run.s3)[0] >= 500)  # Avoid a race with its upload.
     damaged = damage_newest(run.s3)
     run.pods.lose_memory()
     await run.reaches(700)
@@ -191,12 +191,12 @@ async def test_faults_change_nothing_that_is_learned(operator: OperatorProcess, 
 
 
 def newest(s3: Gateway) -> tuple[int, Path]:
-    """Step and manifest of the newest checkpoint in S3."""
+    """Return the step and manifest path of the newest checkpoint in S3."""
     return max((int(path.name.partition(".")[0]), path) for path in s3.bucket_path.rglob("manifests/*.json"))
 
 
 def damage_newest(s3: Gateway) -> int:
-    """One byte of a shard. Returns the step."""
+    """Corrupt one byte of the newest checkpoint and return its step."""
     step, manifest = newest(s3)
     shard = manifest.parents[1] / "steps" / manifest.stem / "rank-00001"
     content = bytearray(shard.read_bytes())

@@ -1,4 +1,4 @@
-"""A pod is gone with its memory: the job goes on from the copy that its neighbour kept. Real ranks, agents, operator, S3 server."""
+"""A job that loses a pod resumes from a peer's replica. The test uses real ranks, agents, operator and S3 server."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ from tests.support.processes.s3_server import Gateway
 from tests.support.waiting import eventually
 
 
-async def test_its_neighbours_copy_is_newer_than_all_in_s3(
+async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     text = tmp_path / "text"
@@ -36,7 +36,7 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
     pods = Pods(job, tmp_path, s3.environment() | own, RANK)
 
     def records(kind: str, **fields: int) -> list[dict[str, Any]]:
-        """Of both ranks. The last line of a file may be half of one."""
+        """Return the matching log records of both ranks, ignoring incomplete last lines."""
         texts = [file.read_text().rpartition("\n")[0] for file in (tmp_path / "logs").iterdir()]
         lines = [line for text in texts for line in text.splitlines()]
         return [one for one in map(json.loads, lines) if one["kind"] == kind and fields.items() <= one.items()]
@@ -60,27 +60,27 @@ async def test_its_neighbours_copy_is_newer_than_all_in_s3(
         await eventually("a checkpoint is in S3", lambda: list(s3.bucket_path.rglob("manifests/*.json")))
         s3.stop()
         in_s3, _ = newest(s3)
-        await eventually("a newer one in memory", lambda: lost.in_memory(1)[0].step > in_s3)
+        await eventually("a newer snapshot exists", lambda: lost.in_memory(1)[0].step > in_s3)
         while True:
             send(signal.SIGSTOP)
             saved = lost.in_memory(1)[0]
             if records("checkpoint", rank=1, step=saved.step):
                 break
-            send(signal.SIGCONT)  # a copy may be there just before the rank says so
-            await eventually("it says so", partial(records, "checkpoint", rank=1, step=saved.step))
+            send(signal.SIGCONT)  # A snapshot can exist just before the rank logs it.
+            await eventually("rank 1 logs the snapshot", partial(records, "checkpoint", rank=1, step=saved.step))
         copy = MemoryTier(stays.memory / "replicas" / "rank-00001", 1, 2)
-        await eventually("it is beside, too", lambda: saved in {held.checkpoint for held in copy.list_snapshots()})
-        await eventually("and the other half", lambda: saved in stays.in_memory(0))
-        await eventually("which is told", partial(records, "checkpoint", rank=0, step=saved.step))
+        await eventually("the peer has a replica", lambda: saved in {held.checkpoint for held in copy.list_snapshots()})
+        await eventually("rank 0 has the snapshot", lambda: saved in stays.in_memory(0))
+        await eventually("rank 0 logs the snapshot", partial(records, "checkpoint", rank=0, step=saved.step))
 
         pods.lose("tiny-1-1")
         s3.start()
         await job.has_pods("tiny-0-0", "tiny-1-2")
         pods.start()
-        status = await job.has("it goes on", state="Running", attempt=2)
+        status = await job.has("training resumes", state="Running", attempt=2)
         assert status["checkpoints"]["restored"] == {"step": saved.step, "attempt": saved.attempt}
         assert status["failureHistory"][-1]["tier"] == "peer"
-        (start,) = await eventually("ranks have it", lambda: records("start", attempt=2, rank=0))
+        (start,) = await eventually("the ranks have restored", lambda: records("start", attempt=2, rank=0))
         written = [int(one["parameters_digest"], 16) for one in records("checkpoint", attempt=1, step=saved.step)]
         assert len(written) == 2 and start["parameters_digest"] == f"{sum(written) % 2**64:016x}"
     finally:

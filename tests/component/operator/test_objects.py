@@ -1,4 +1,4 @@
-"""Pods and nodes as the server writes them."""
+"""Tests for decoding pods and nodes from API server JSON."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from ciuic_operator.kube.objects import parse_node, parse_pod
 
 
 def pod(**parts: Any) -> bytes:
-    """As the server has it: with fields that nobody asked for."""
+    """Build a pod's JSON, including fields that the operator ignores."""
     meta = {
         "name": "tiny-1-7",
         "namespace": "team",
@@ -44,7 +44,7 @@ def container(name: str = "trainer", **fields: Any) -> dict[str, Any]:
     return {"name": name, "ready": False, "restartCount": 0, "image": "x", "state": {}, "lastState": {}} | fields
 
 
-def test_identity() -> None:
+def test_pod_identity_is_parsed() -> None:
     record = parse_pod(pod())
     assert (record.uid, record.version, record.namespace, record.job, record.owner) == ("u", 99, "team", "tiny", "job")
     assert (record.pod.slot, record.pod.incarnation, record.pod.node, record.pod.phase) == (1, 7, "node1", "Running")
@@ -53,22 +53,22 @@ def test_identity() -> None:
 
 
 @pytest.mark.parametrize("label", ["x", "", "-1", "1.5"])
-def test_labels_that_name_no_slot(label: str) -> None:
+def test_invalid_slot_label_is_parsed_as_no_slot(label: str) -> None:
     labels = {"ciuic.io/job": "tiny", "ciuic.io/slot": label, "ciuic.io/incarnation": "7"}
     assert parse_pod(pod(metadata={"labels": labels})).pod.slot == NO_SLOT
 
 
-def test_a_spare_waits_for_a_slot() -> None:
+def test_spare_label_is_parsed() -> None:
     labels = {"ciuic.io/job": "tiny", "ciuic.io/slot": "spare", "ciuic.io/incarnation": "7"}
     assert parse_pod(pod(metadata={"labels": labels})).pod.slot == SPARE
 
 
-def test_a_pod_without_owner() -> None:
+def test_pod_without_controller_has_no_owner() -> None:
     assert parse_pod(pod(metadata={"ownerReferences": [{"uid": "job"}]})).owner == ""
     assert parse_pod(b'{"metadata":{"name":"p","uid":"u","resourceVersion":"1"}}').pod.phase == "Pending"
 
 
-def test_what_it_waits_for() -> None:
+def test_waiting_reason_is_parsed() -> None:
     waiting = {"waiting": {"reason": "ImagePullBackOff", "message": "Back-off pulling image x"}}
     seen = parse_pod(pod(status={"containerStatuses": [container("side"), container(state=waiting)]})).pod
     assert (seen.waiting_reason, seen.waiting_message) == ("ImagePullBackOff", "Back-off pulling image x")
@@ -83,14 +83,14 @@ def test_what_it_waits_for() -> None:
     assert parse_pod(pod(status=other)).pod.waiting_reason == "", "only the trainer container counts"
 
 
-def test_why_it_is_not_scheduled() -> None:
+def test_unschedulable_message_is_parsed() -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes: cpu"}
     assert parse_pod(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"
     scheduled = condition | {"status": "True"}
     assert parse_pod(pod(status={"conditions": [scheduled]})).pod.unschedulable == ""
 
 
-def test_why_it_was_disrupted() -> None:
+def test_disruption_reason_is_parsed() -> None:
     evicted = parse_pod(pod(status={"phase": "Failed", "reason": "Evicted", "message": "Its disk is full. "})).pod
     assert (evicted.status_reason, evicted.status_message) == ("Evicted", "Its disk is full.")
     target = {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}
@@ -98,13 +98,13 @@ def test_why_it_was_disrupted() -> None:
     assert parse_pod(pod(status={"conditions": [target | {"status": "False"}]})).pod.status_reason == ""
 
 
-def test_how_it_ended() -> None:
+def test_container_termination_is_parsed() -> None:
     ended = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": ""}}
     seen = parse_pod(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
     assert seen.exit_message == "OOMKilled, exit code 137" and seen.oom_killed and seen.restarts == 3
     spoken = {"terminated": {"exitCode": 2, "reason": "Error", "message": "no such file\n"}}
     seen = parse_pod(pod(status={"containerStatuses": [container(state=spoken, lastState=ended)]})).pod
-    assert seen.exit_message == "Error, exit code 2: no such file", "the newest end counts"
+    assert seen.exit_message == "Error, exit code 2: no such file", "the latest termination is used"
     for code, state, done in ((0, "state", True), (2, "state", False), (0, "lastState", False)):
         statuses = [container("side"), container() | {state: {"terminated": {"exitCode": code}}}]
         assert parse_pod(pod(status={"containerStatuses": statuses})).pod.done is done
@@ -124,7 +124,7 @@ def test_node_readiness(ready: str | None, expected: bool) -> None:
     assert parse_node(node(ready)).node.ready is expected
 
 
-def test_what_a_node_is_like() -> None:
+def test_node_traits_include_permanent_taints_and_devices() -> None:
     gpu, pressure = (
         {"key": "gpu", "effect": "NoSchedule"},
         {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"},
@@ -162,6 +162,6 @@ def test_node_taints() -> None:
         ("aws-node-termination-handler/rebalance-recommendation", False),
     ],
 )
-def test_a_node_that_goes_is_like_those_that_stay(key: str, goes: bool) -> None:
+def test_termination_taints_are_not_node_traits(key: str, goes: bool) -> None:
     found = parse_node(node("True", {"key": key, "effect": "NoSchedule"})).node
     assert (found.termination_taint, found.traits) == ((key, ()) if goes else ("", (f"{key}:NoSchedule",)))

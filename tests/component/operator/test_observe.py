@@ -1,4 +1,4 @@
-"""One World from caches and reports, and the two reads that must be live."""
+"""Tests for building a World from caches, agent reports and direct API reads."""
 
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -32,19 +32,19 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
 @dataclass
 class Sources:
-    """Everything that Observe reads."""
+    """These fakes provide all of the observer's inputs."""
 
     body: dict[str, Any] = field(default_factory=lambda: job_body("u", 5))
     agents: dict[str, Agent] = field(default_factory=dict)
     living: list[str] = field(default_factory=list)
-    """UIDs of the jobs that a live list shows."""
+    """A job list returns these UIDs."""
     lists: int = 0
     live_pods: dict[str, PodRecord] = field(default_factory=dict)
     obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
     warnings: tuple[PodEvent, ...] = ()
     events_error: KubeError | None = None
     asked: list[str] = field(default_factory=list)
-    """UIDs of the pods whose warnings were read."""
+    """The observer fetched the events of the pods with these UIDs."""
     now: float = 0.0
 
     def __post_init__(self) -> None:
@@ -107,7 +107,7 @@ def owned(uid: str = "former", cluster: str = "here") -> RunState:
     return RunState(store=StoreState.OK, owner=Owner(uid=uid, cluster=cluster))
 
 
-async def test_the_plain_facts() -> None:
+async def test_world_contains_the_pods_agents_and_nodes_of_the_job() -> None:
     sources = Sources()
     sources.pod("tiny-1-1", slot=1, incarnation=1, spec={"nodeName": "n1"})
     sources.pod("tiny-0-0", slot=0, incarnation=0)
@@ -126,8 +126,8 @@ async def test_the_plain_facts() -> None:
     assert await sources.observe("nobody") is None
 
 
-async def test_a_node_that_goes_is_looked_at_until_it_has_gone() -> None:
-    """None of the job's pods is there any more."""
+async def test_terminating_excluded_node_is_still_observed() -> None:
+    """The node no longer runs any of the job's pods."""
     avoided = [
         {"node": "n1", "message": "", "until": "2026-12-01T00:00:00Z", "reason": reason}
         for reason in ("Terminating", "PodLost")
@@ -139,7 +139,7 @@ async def test_a_node_that_goes_is_looked_at_until_it_has_gone() -> None:
     assert set((await sources.seen()).world.nodes) == {"n1"}
 
 
-async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_is_broken() -> None:
+async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> None:
     async def free(*faults: GpuFault, **status: Any) -> set[str]:
         sources = Sources(body=job_body("u", 5) | {"status": status})
         sources.pod("tiny-0-0", slot=0, incarnation=0, spec={"nodeName": "taken"})
@@ -172,7 +172,7 @@ async def test_free_nodes_are_looked_for_after_a_failure_of_late_or_when_a_gpu_i
     assert await free(GpuFault(gpu=0, xid=95)) == {"free"}
 
 
-async def test_pods_of_another_object_are_never_ours() -> None:
+async def test_pods_with_another_owner_are_not_adopted() -> None:
     sources = Sources()
     sources.pod("tiny-0-0", owner="old")
     sources.pod("tiny-1-1", owner="", slot=1)
@@ -192,8 +192,8 @@ async def test_pod_with_a_forged_owner_is_ignored(namespace: str, incarnation: i
     assert (world.pods, world.agents, world.foreign_pods) == ((genuine.pod,), {}, ())
 
 
-async def test_a_namesake_on_a_lost_node_holds_up_nobody() -> None:
-    """No kubelet ends it. The next number gives another name."""
+async def test_conflicting_pod_on_a_lost_node_does_not_block_the_job() -> None:
+    """No kubelet can finish deleting the pod, and the next incarnation has a different name."""
     sources = Sources()
     ending = {"deletionTimestamp": "2026-11-30T11:00:00Z"}
     for node, unreachable in (("lost", True), ("well", False)):
@@ -207,15 +207,15 @@ async def test_a_namesake_on_a_lost_node_holds_up_nobody() -> None:
     assert (await sources.seen()).world.foreign_pods == ("taken-well", "tiny-well")
 
 
-async def test_a_namesake_that_has_ended_holds_up_nobody() -> None:
-    """Its job was deleted with `--cascade=orphan`, for its log."""
+async def test_finished_conflicting_pod_does_not_block_the_job() -> None:
+    """The pod's job was deleted with `--cascade=orphan` to keep the logs."""
     sources = Sources()
     for phase in ("Succeeded", "Failed"):
         sources.pod(f"tiny-{phase.lower()}", owner="old", status={"phase": phase})
     assert (await sources.seen()).world.foreign_pods == ()
 
 
-async def test_a_name_that_somebody_took_is_waited_for_until_it_is_free() -> None:
+async def test_name_conflict_is_tracked_until_the_pod_is_deleted() -> None:
     sources = Sources()
     stranger = parse_pod(msgspec.json.encode(pod_body("tiny-0-0", owner="x", job="unlabelled")))
     sources.live_pods["tiny-0-0"] = stranger
@@ -225,17 +225,17 @@ async def test_a_name_that_somebody_took_is_waited_for_until_it_is_free() -> Non
     del sources.live_pods["tiny-0-0"]
     assert (await sources.seen()).world.foreign_pods == ()
     sources.live_pods["tiny-0-0"] = stranger
-    assert (await sources.seen()).world.foreign_pods == (), "it was free: nobody asks again"
+    assert (await sources.seen()).world.foreign_pods == (), "a cleared conflict is not rechecked"
 
 
-async def test_what_the_server_refused_is_in_the_world() -> None:
+async def test_world_includes_the_pod_rejection() -> None:
     sources = Sources()
     sources.obstacles.set_rejection("u", "exceeded quota")
     assert (await sources.seen()).world.pod_rejection == "exceeded quota"
 
 
 class TestOwner:
-    """Slot 0 says whose the run is; whether that job lives is looked up in the API server, not in a cache."""
+    """Slot 0 reports the run's owner, and the observer asks the API server whether that job still exists."""
 
     @pytest.mark.parametrize(("living", "alive"), [(["former"], True), (["somebody"], False)])
     async def test_a_former_owner_is_looked_up(self, living: list[str], alive: bool) -> None:
@@ -245,7 +245,7 @@ class TestOwner:
         assert (await sources.seen()).world.owner_alive is alive and sources.lists == 1
 
     @pytest.mark.parametrize("run", [None, owned("u"), owned(cluster="elsewhere"), RunState(store=StoreState.OK)])
-    async def test_nothing_is_looked_up_when_nothing_can_follow(self, run: RunState | None) -> None:
+    async def test_no_lookup_without_another_owner_in_this_cluster(self, run: RunState | None) -> None:
         sources = Sources()
         sources.pod("tiny-0-0")
         sources.agent("tiny-0-0", run=run)
@@ -260,13 +260,13 @@ class TestOwner:
         sources.observe.forget("u")
         assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
 
-    async def test_only_slot_zero_is_believed(self) -> None:
+    async def test_only_slot_zero_reports_the_owner(self) -> None:
         sources = Sources()
         sources.pod("tiny-1-1", slot=1)
         sources.agent("tiny-1-1", run=owned())
         assert (await sources.seen()).world.owner_alive is None
 
-    async def test_a_living_owner_is_looked_up_again_a_dead_one_is_not(self) -> None:
+    async def test_only_an_existing_owner_is_rechecked(self) -> None:
         sources = Sources(living=["former"])
         sources.pod("tiny-0-0")
         sources.agent("tiny-0-0", run=owned())
@@ -281,7 +281,7 @@ class TestOwner:
 
 
 class TestHeldUp:
-    """What a pod waits for that does not start stands in events alone."""
+    """Only a pod's events explain why it is stuck in ContainerCreating."""
 
     def waiting(self, seconds: float = EVENT_POLL_SECONDS + 1, waits: str = "ContainerCreating") -> Sources:
         sources = Sources()
@@ -304,13 +304,13 @@ class TestHeldUp:
             type="Warning", reason=reason, message=message, last_timestamp=NOW - timedelta(seconds=seconds_ago)
         )
 
-    async def test_who_pulls_the_image_now_is_not_held_up(self) -> None:
+    async def test_image_pull_supersedes_an_earlier_warning(self) -> None:
         sources = self.waiting()
         pulls = PodEvent(reason="Pulling", message="a large image", last_timestamp=NOW - timedelta(seconds=50))
         sources.warnings = (self.warning("NetworkNotReady", "cni", 51), pulls)
         assert (await sources.seen()).world.startup_warnings == {}
 
-    async def test_the_newest_warning_is_in_the_world_and_read_again_after_a_while(self) -> None:
+    async def test_latest_warning_is_cached_and_refreshed(self) -> None:
         sources = self.waiting()
         for _ in range(2):
             assert (await sources.seen()).world.startup_warnings == {"uid-tiny-0-0": "FailedMount: no configmap helo"}
@@ -318,12 +318,12 @@ class TestHeldUp:
         sources.now, sources.warnings = EVENT_POLL_SECONDS + 1, ()
         assert (await sources.seen()).world.startup_warnings == {}
 
-    async def test_without_them_the_job_is_planned_all_the_same(self) -> None:
+    async def test_event_list_error_does_not_block_planning(self) -> None:
         sources = self.waiting()
         sources.events_error = Unavailable("GET /events: 429")
         for _ in range(2):
             assert (await sources.seen()).world.startup_warnings == {}
-        assert sources.asked == ["uid-tiny-0-0"], "asked again after a while"
+        assert sources.asked == ["uid-tiny-0-0"], "the retry waits for the poll interval"
 
     async def test_events_of_a_deleted_job_are_dropped(self) -> None:
         sources = self.waiting()
@@ -332,31 +332,31 @@ class TestHeldUp:
         sources.warnings = ()
         assert (await sources.seen()).world.startup_warnings == {}
 
-    async def test_an_old_warning_is_not_believed(self) -> None:
+    async def test_expired_warning_is_ignored(self) -> None:
         sources = self.waiting()
         sources.warnings = (self.warning("FailedMount", "long ago", WARNING_TTL_SECONDS + 1),)
         assert (await sources.seen()).world.startup_warnings == {}
 
     @pytest.mark.parametrize(("seconds", "waits"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])
-    async def test_nothing_is_asked_of_a_young_pod_or_one_that_says_why(self, seconds: float, waits: str) -> None:
+    async def test_events_are_not_fetched_for_new_pods_or_known_causes(self, seconds: float, waits: str) -> None:
         sources = self.waiting(seconds, waits)
         assert (await sources.seen()).world.startup_warnings == {} and sources.asked == []
 
 
 class TestUnreadable:
-    async def test_a_bad_spec_may_be_told_before_anything_exists(self) -> None:
+    async def test_invalid_spec_of_a_new_job_reaches_the_planner(self) -> None:
         sources = Sources(job_body("u", 5, nodes="many"))
         found = await sources.seen()
         assert found.unreadable == "" and found.world.job.problems
 
-    async def test_and_is_left_alone_afterwards(self) -> None:
+    async def test_started_job_with_an_invalid_spec_is_skipped(self) -> None:
         running = Sources(job_body("u", 5, nodes="many", status={"attempt": 1}))
         assert "spec.nodes" in (await running.seen()).unreadable
         with_pods = Sources(job_body("u", 5, nodes="many"))
         with_pods.pod("tiny-0-0")
         assert "spec.nodes" in (await with_pods.seen()).unreadable
 
-    async def test_a_bad_status_is_always_left_alone(self) -> None:
+    async def test_job_with_an_invalid_status_is_always_skipped(self) -> None:
         sources = Sources(job_body("u", 5, status={"attempt": "four"}))
         assert "status.attempt" in (await sources.seen()).unreadable
 

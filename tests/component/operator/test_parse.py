@@ -1,4 +1,4 @@
-"""A job's body as a Job: what is filled in, what is a problem, what must be left alone."""
+"""Tests for parsing a DeepSeekJob object, including defaults and validation errors."""
 
 import copy
 from typing import Any
@@ -39,7 +39,7 @@ def body(meta: dict[str, Any] | None = None, status: dict[str, Any] | None = Non
     return made
 
 
-def test_the_plain_facts() -> None:
+def test_metadata_and_status_are_parsed() -> None:
     parsed = parse(body(status={"state": "Running", "attempt": 4, "nextIncarnation": 9}))
     job = parsed.job
     assert (job.namespace, job.name, job.uid, job.generation, parsed.version) == ("team", "tiny", "u-1", 3, "12")
@@ -54,26 +54,26 @@ def test_the_plain_facts() -> None:
 @pytest.mark.parametrize(
     "reads", [{"data": {"path": "s3://b/tokens"}}, {"model": {"pretrained": "s3://b/model"}, "data": {"path": "/data"}}]
 )
-def test_what_is_read_from_s3_needs_to_know_how(reads: dict[str, Any]) -> None:
+def test_s3_inputs_require_a_checkpoint_path(reads: dict[str, Any]) -> None:
     fields: dict[str, Any] = {"training": {"steps": 10, **reads}, "cache": {}}
     ((reason, sentence),) = parse(body(**fields)).job.problems
     assert reason is Reason.INVALID_SPEC and "set checkpoint.path" in sentence
     assert not parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, **fields)).job.problems
 
 
-def test_devices_that_would_idle_are_said() -> None:
+def test_unused_devices_are_rejected() -> None:
     def problems(amount: object = 8, **spec: Any) -> tuple[object, ...]:
         limits = {"nvidia.com/gpu": amount} if amount != [] else amount
         template = {"spec": {"containers": [{"name": "trainer", "resources": {"limits": limits}}]}}
         return parse(body(accelerator="nvidia", podTemplate=template, **spec)).job.problems
 
-    assert "set ranksPerNode: 8, and leave nvidia.com/gpu to the operator" in str(problems())
+    assert "set ranksPerNode: 8 and remove nvidia.com/gpu from podTemplate" in str(problems())
     assert not problems(ranksPerNode=8) and not problems(command=["python", "x"]), "a script may use them all"
     assert not any(map(problems, (0, None))), "a pod may request parts of a GPU instead"
     assert "write a quantity" in str(problems("x")) and "write a map" in str(problems([]))
 
 
-def test_the_path_may_come_by_annotation_and_the_run_has_a_default() -> None:
+def test_checkpoint_path_annotation_and_default_run_are_applied() -> None:
     by_annotation = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/deepseek-ckpts"}})).job
     assert by_annotation.spec.checkpoint is not None
     assert by_annotation.spec.checkpoint.path == "s3://my-bucket/deepseek-ckpts"
@@ -91,19 +91,19 @@ def test_the_path_may_come_by_annotation_and_the_run_has_a_default() -> None:
     [
         ({ANNOTATION: "s3://other/x"}, {"checkpoint": {"path": "s3://my-bucket/x"}}, ["s3://other/x", "equal"]),
         ({ANNOTATION: "my-bucket/x"}, {}, ["my-bucket/x", "s3://my-bucket/deepseek-ckpts"]),
-        ({ANNOTATION: "s3://b/x\n"}, {}, ["write for example"]),
+        ({ANNOTATION: "s3://b/x\n"}, {}, ["use an S3 URL"]),
         ({AVOID: "node7,Node 8"}, {}, [AVOID, "'Node 8'", "node7,node9"]),
         ({AVOID: ",".join(f"node{n}" for n in range(65))}, {}, [AVOID, "65 nodes", "at most 64"]),
         ({ANNOTATION: "s3://my-bucket/x"}, {"command": ["python", "x.py"]}, [ANNOTATION, "sizeLimit"]),
     ],
 )
-def test_annotations_that_cannot_be(meta: dict[str, str], spec: dict[str, Any], words: list[str]) -> None:
+def test_invalid_annotations_are_reported(meta: dict[str, str], spec: dict[str, Any], words: list[str]) -> None:
     job = parse(body({"annotations": meta}, **spec)).job
     ((reason, sentence),) = job.problems
     assert reason is Reason.INVALID_SPEC and all(word in sentence for word in words)
 
 
-def test_an_expression_that_only_the_api_server_knows_is_no_reason_to_leave_a_job_alone() -> None:
+def test_invalid_log_pattern_does_not_make_the_spec_unreadable() -> None:
     rules = [{"name": "x", "pattern": "a{,99999999999}"}, {"name": "y", "pattern": "fine"}]
     parsed = parse(body(watchdog={"logRules": rules}))
     ((reason, sentence),) = parsed.job.problems
@@ -112,12 +112,12 @@ def test_an_expression_that_only_the_api_server_knows_is_no_reason_to_leave_a_jo
     assert next(rule.name for rule in get_active_rules(parsed.job)) == "y"
 
 
-def test_nodes_to_be_avoided() -> None:
+def test_avoid_nodes_annotation_is_parsed() -> None:
     given = {"annotations": {AVOID: " node7, node9.example,node7,"}}
     assert parse(body(given)).job.avoid_nodes == ("node7", "node9.example")
     assert parse(body({"annotations": {AVOID: ""}})).job.avoid_nodes == ()
     assert parse(body({"annotations": {AVOID: "node7,Node 8"}})).job.avoid_nodes == ("node7",), (
-        "the good ones are followed"
+        "valid names still apply"
     )
 
 
@@ -134,7 +134,7 @@ def test_nodes_to_be_avoided() -> None:
         ("yes", True, True, Reason.INVALID_SPEC),
     ],
 )
-def test_the_watchdog(label: str | None, block: bool, on: bool, problem: Reason | None) -> None:
+def test_watchdog_is_enabled_by_label_or_spec(label: str | None, block: bool, on: bool, problem: Reason | None) -> None:
     spec: dict[str, Any] = {"watchdog": {}} if block else {}
     job = parse(body({"labels": {LABEL: label}} if label else {}, **spec)).job
     assert job.watchdog is on
@@ -152,7 +152,7 @@ def test_the_watchdog(label: str | None, block: bool, on: bool, problem: Reason 
         ({"nodes": "many", "accelerator": "abacus"}, ["and 1 more"]),
     ],
 )
-def test_a_spec_that_cannot_be_read_is_said_in_one_sentence(spec: dict[str, Any], words: list[str]) -> None:
+def test_unreadable_spec_is_reported_in_one_line(spec: dict[str, Any], words: list[str]) -> None:
     parsed = parse(body(**spec))
     ((reason, sentence),) = parsed.job.problems
     assert reason is Reason.INVALID_SPEC and sentence == parsed.spec_unreadable and "\n" not in sentence
@@ -160,7 +160,7 @@ def test_a_spec_that_cannot_be_read_is_said_in_one_sentence(spec: dict[str, Any]
     assert parsed.job.spec == PLACEHOLDER and not parsed.status_unreadable
 
 
-def test_a_missing_spec_is_said() -> None:
+def test_missing_spec_is_reported() -> None:
     made = body()
     del made["spec"]["nodes"]
     assert parse(made).spec_unreadable == "spec.nodes is missing; add it and apply the job again"
@@ -169,7 +169,7 @@ def test_a_missing_spec_is_said() -> None:
 
 
 @pytest.mark.parametrize("status", [{"attempt": "four"}, {"fromTheFuture": 1}])
-def test_a_status_that_cannot_be_read_is_never_a_fresh_start(status: dict[str, Any]) -> None:
+def test_unreadable_status_is_not_treated_as_a_new_job(status: dict[str, Any]) -> None:
     parsed = parse(body(status=status))
     assert parsed.status_unreadable.startswith("status.") and parsed.job.problems
     assert parsed.job.spec != PLACEHOLDER and isinstance(parsed.job.spec, JobSpec)

@@ -1,4 +1,4 @@
-"""Liveness, readiness and the metrics' names."""
+"""Tests for the liveness probe, the readiness probe and the metrics endpoint."""
 
 import re
 from collections.abc import AsyncIterator
@@ -34,7 +34,7 @@ async def test_waiting_for_the_lease_is_alive_but_not_ready(probes: tuple[Probes
     assert (await get(f"{url}/readyz"))[0] == 200
 
 
-async def test_a_watch_without_progress_is_dead(probes: tuple[Probes, str]) -> None:
+async def test_stalled_watch_fails_the_liveness_probe(probes: tuple[Probes, str]) -> None:
     one, url = probes
     age = [STALL_TIMEOUT_SECONDS]
     one.set_liveness_checks({"watch of pods": make_progress_check(lambda: age[0]), "lease": lambda: ""})
@@ -51,7 +51,7 @@ async def test_metrics_are_served(probes: tuple[Probes, str]) -> None:
     assert status == 200 and "deepseekjob_status_writes_total 0.0" in text
 
 
-def test_the_numbers_are_those_that_were_told() -> None:
+def test_metrics_export_the_recorded_values() -> None:
     metrics = Metrics()
     running = replace(
         builders.job(), status=JobStatus(state=State.RUNNING, attempt=3, highest_step=40, tokens_per_second=9)

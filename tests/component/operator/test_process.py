@@ -1,4 +1,4 @@
-"""The operator as a process against a real API server, with its own rights alone; pods have pretend agents."""
+"""Tests of the operator process against a real API server, with its own RBAC permissions and fake agents."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from tests.support.processes.operator_process import RELEASE_NAMESPACE, Operator
 from tests.support.waiting import eventually
 
 
-async def test_from_apply_to_training_and_over_a_lost_rank(operator: OperatorProcess, job: LiveJob) -> None:
+async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     await job.runs()
     before = job.uids()
@@ -51,7 +51,7 @@ async def test_from_apply_to_training_and_over_a_lost_rank(operator: OperatorPro
     assert operator.faults() == []
 
 
-async def test_a_restart_changes_nothing(operator: OperatorProcess, job: LiveJob) -> None:
+async def test_operator_restart_does_not_affect_a_running_job(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     await job.runs()
     before, told = job.uids(), {name: len(agent.told) for name, agent in job.agents.items()}
@@ -60,7 +60,7 @@ async def test_a_restart_changes_nothing(operator: OperatorProcess, job: LiveJob
         for agent in job.agents.values():
             agent.step = step
         await operator.start()
-        # Only a decision with the reports of both at hand knows this step.
+        # This step appears only after both agents have reported.
         status = await job.has("both agents are back", highestStep=step, ready="2/2")
         assert status["state"] == "Running" and status["attempt"] == 1 and status["restarts"]["total"] == 0
     assert job.uids() == before
@@ -86,8 +86,10 @@ async def test_a_failure_while_the_operator_is_down_is_recovered(operator: Opera
     await job.stop_agents()
 
 
-async def test_an_api_server_that_answers_nothing(operator: OperatorProcess, job: LiveJob, api: ApiServer) -> None:
-    """What can not be written down is not done: the operator ends with its Lease, and its next life recovers the rank."""
+async def test_operator_exits_without_acting_if_the_api_server_freezes(
+    operator: OperatorProcess, job: LiveJob, api: ApiServer
+) -> None:
+    """The operator cannot persist a restart, so it loses its Lease and exits. The next process recovers the job."""
     await operator.start()
     await job.runs()
     before = job.uids()
@@ -108,7 +110,7 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(operator: OperatorProcess, j
     job.connect()
     await job.has("the spare waits", spares="1/1")
     await job.agents.pop("tiny-1-1").stop()
-    await asyncio.to_thread(job.kubectl, "delete", "pod", "tiny-1-1", "--force")  # the agents go on reporting
+    await asyncio.to_thread(job.kubectl, "delete", "pod", "tiny-1-1", "--force")  # The agents keep reporting.
     await job.has("a new attempt", state="Running", attempt=2)
     labels = job.pods()["tiny-spare-2"]["metadata"]["labels"]
     assert (labels["ciuic.io/slot"], labels["ciuic.io/incarnation"]) == ("1", "3")
@@ -134,17 +136,18 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         await job.runs(alerts=[{"receiver": name} for name in ("oncall", "deaf", "nobody", "private")])
         names = f"names nobody, private, but namespace {job.namespace} may use only these receivers: deaf, oncall;"
         await eventually(
-            "the unknown one is said", lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"]
+            "the unknown receivers are reported",
+            lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],
         )
 
         def told() -> list[tuple[str, int]]:
-            """One that was long without an answer is sent again."""
+            """Return the distinct alerts received. A slow response can cause an alert to be sent twice."""
             alerts = [alert for got in chat.got[before:] for alert in got.body["alerts"]]
             return list(dict.fromkeys((alert["kind"], alert["attempt"]) for alert in alerts))
 
         before = 0
         job.agents["tiny-1-1"].lose_rank()
-        await eventually("both are told", lambda: told() == [("Restarting", 2), ("Recovered", 2)])
+        await eventually("both alerts arrive", lambda: told() == [("Restarting", 2), ("Recovered", 2)])
         await operator.stop()
         before = len(chat.got)
         await operator.start(**settings)
@@ -161,7 +164,9 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
 
 
 @pytest.mark.parametrize("point", ["after-persist", "after-act"])
-async def test_ended_around_the_creation_of_pods(operator: OperatorProcess, job: LiveJob, point: str) -> None:
+async def test_crash_during_pod_creation_creates_no_duplicates(
+    operator: OperatorProcess, job: LiveJob, point: str
+) -> None:
     operator.entry_point = (crashing_operator.__file__, point, "next_incarnation", "2")
     await operator.start()
     job.apply()
@@ -179,7 +184,9 @@ async def test_ended_around_the_creation_of_pods(operator: OperatorProcess, job:
 
 
 @pytest.mark.parametrize("point", ["after-persist", "after-act"])
-async def test_ended_around_a_new_attempt(operator: OperatorProcess, job: LiveJob, point: str) -> None:
+async def test_crash_during_a_restart_keeps_attempt_numbers_consistent(
+    operator: OperatorProcess, job: LiveJob, point: str
+) -> None:
     operator.entry_point = (crashing_operator.__file__, point, "attempt", "2")
     await operator.start()
     await job.runs()
@@ -197,10 +204,8 @@ async def test_ended_around_a_new_attempt(operator: OperatorProcess, job: LiveJo
     await job.stop_agents()
 
 
-async def test_a_job_that_is_made_anew_waits_for_the_old_ones_pods(
-    operator: OperatorProcess, job: LiveJob, api: ApiServer
-) -> None:
-    """As long as their node lives, which ends them."""
+async def test_recreated_job_waits_for_old_pods(operator: OperatorProcess, job: LiveJob, api: ApiServer) -> None:
+    """The job waits as long as the old pod's node exists and can finish terminating it."""
     await operator.start()
     await job.runs()
     api.kubectl("create", "-f", "-", stdin={"apiVersion": "v1", "kind": "Node", "metadata": {"name": "busy"}})
@@ -220,8 +225,8 @@ async def test_a_job_that_is_made_anew_waits_for_the_old_ones_pods(
     api.kubectl("delete", "node", "busy")
 
 
-async def test_it_does_not_wait_for_a_pod_that_nobody_can_end(operator: OperatorProcess, job: LiveJob) -> None:
-    """Its node is gone. The next number gives another name."""
+async def test_recreated_job_does_not_wait_for_a_pod_on_a_deleted_node(operator: OperatorProcess, job: LiveJob) -> None:
+    """The old pod can never terminate, and the next incarnation has a different name."""
     await operator.start()
     await job.runs()
     job.bind("tiny-0-0", "gone")
@@ -233,16 +238,14 @@ async def test_it_does_not_wait_for_a_pod_that_nobody_can_end(operator: Operator
     await job.stop_agents()
 
 
-async def test_pods_that_are_refused_are_said_and_tried_again(
-    operator: OperatorProcess, job: LiveJob, api: ApiServer
-) -> None:
+async def test_rejected_pods_are_reported_and_retried(operator: OperatorProcess, job: LiveJob, api: ApiServer) -> None:
     await operator.start()
     limit = {"type": "Container", "max": {"memory": "1Mi"}}
     body = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "tight"}, "spec": {"limits": [limit]}}
     api.kubectl("create", "-n", job.namespace, "-f", "-", stdin=body)
     greedy = {"name": "trainer", "resources": {"limits": {"memory": "2Gi"}}}
     job.apply(podTemplate={"spec": {"containers": [greedy]}})
-    status = await job.has("it is said", reason="PodConfigError", state="Pending")
+    status = await job.has("the rejection is reported", reason="PodConfigError", state="Pending")
     assert "maximum memory" in status["message"] and "tiny-0-" not in status["message"]
 
     def said() -> int:
@@ -252,10 +255,10 @@ async def test_pods_that_are_refused_are_said_and_tried_again(
     job.kubectl("delete", "limitrange", "tight")
     await eventually("pods", lambda: len(job.pods()) == 2, pause=0.2)
     assert said() <= 2, "both pods at once, or one after the other"
-    await job.has("it goes on", reason="WaitingForPods")
+    await job.has("startup continues", reason="WaitingForPods")
 
 
-async def test_only_the_jobs_own_pods_may_speak(operator: OperatorProcess, job: LiveJob) -> None:
+async def test_only_pods_of_the_job_can_connect(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     job.apply()
     await job.has_pods("tiny-0-0", "tiny-1-1")
@@ -288,9 +291,9 @@ async def test_only_the_jobs_own_pods_may_speak(operator: OperatorProcess, job: 
         assert set(agent.refusals) == {code} and not agent.told
         await agent.stop()
     right.start()
-    await eventually("the right one is heard", lambda: right.told)
+    await eventually("the valid agent gets a directive", lambda: right.told)
     await right.stop()
-    assert operator.log.count("refused") == 2, "once per peer and reason: two of them come from one address"
+    assert operator.log.count("rejected agent") == 2, "logged once per client and reason; two share an address"
     assert forged.token not in operator.log
 
 
@@ -337,7 +340,7 @@ class TestLease:
         with operator_process(account, tmp_path / "second", **second_place) as second:
             second.launch()
             assert await second.ended() == 3
-            assert f"release {RELEASE_NAMESPACE}/deepseekjob runs in this cluster already" in second.log
+            assert f"release {RELEASE_NAMESPACE}/deepseekjob is already running in this cluster" in second.log
         assert job.status()["attempt"] == 1 and job.states() == [AgentState.RUNNING] * 2
         await job.stop_agents()
 
@@ -351,10 +354,10 @@ class TestLease:
             assert second.fetch("/healthz")[0] == 200 and second.fetch("/readyz")[0] == 503
             assert await operator.stop() == 0
             await eventually("it takes over", lambda: second.fetch("/readyz")[0] == 200)
-            waited_out, kept = "was not renewed" in second.log, "was not given up" in operator.log
-            assert kept or not waited_out, "it was free at once"
+            expired, not_released = "has not renewed" in second.log, "cannot release the Lease" in operator.log
+            assert not_released or not expired, "a released Lease is available immediately"
 
-    async def test_a_chat_server_that_hangs_does_not_hold_it(
+    async def test_hanging_chat_server_does_not_delay_the_lease_release(
         self, operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
     ) -> None:
         (tmp_path / "oncall").mkdir()
@@ -367,9 +370,9 @@ class TestLease:
             await job.has("a new attempt", state="Running", attempt=2)
             await eventually("the alert has to wait", lambda: len(chat.got) == 1)
             stopping = asyncio.create_task(operator.stop())
-            await eventually("it is sent at the end all the same", lambda: len(chat.got) == 2)
+            await eventually("the alert is sent during shutdown", lambda: len(chat.got) == 2)
             holder = api.get("lease", "deepseekjob-operator", "-n", "kube-system")["spec"]["holderIdentity"]
-            assert holder == "" or "was not given up" in operator.log
+            assert holder == "" or "cannot release the Lease" in operator.log
             assert await stopping == 0
         await job.stop_agents()
 
@@ -380,14 +383,14 @@ class TestLease:
             "patch", "lease", "deepseekjob-operator", "-n", "kube-system", "--type=merge", "-p", json.dumps(taken)
         )
         assert await operator.ended() == 1
-        assert "somebody/else/x/y" in operator.log and "lease has ended" in operator.log
+        assert "somebody/else/x/y" in operator.log and "task lease stopped unexpectedly" in operator.log
         free = {"spec": {"holderIdentity": ""}}
         api.kubectl(
             "patch", "lease", "deepseekjob-operator", "-n", "kube-system", "--type=merge", "-p", json.dumps(free)
         )
 
 
-async def test_the_authority_outlives_the_operator(operator: OperatorProcess, api: ApiServer) -> None:
+async def test_ca_survives_an_operator_restart(operator: OperatorProcess, api: ApiServer) -> None:
     await operator.start()
     made = api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE)
     assert "ownerReferences" not in made["metadata"]

@@ -1,4 +1,4 @@
-"""The loop of a job: what wakes it, what it does with errors, and that one job's trouble is nobody else's."""
+"""Tests for the reconcile loop's triggers, its error handling and the isolation between jobs."""
 
 import asyncio
 import logging
@@ -31,15 +31,15 @@ class Harness:
     jobs: JobCache = field(default_factory=JobCache)
     metrics: Metrics = field(default_factory=Metrics)
     passes: list[str] = field(default_factory=list)
-    """Job UIDs in the order of their decisions."""
+    """This lists the job UID of each reconcile pass, in order."""
     results: list[float | Exception] = field(default_factory=list)
-    """Of the executions to come: seconds to wait, or what they raise. Afterwards each waits for a wake."""
+    """The next executions return these delays or raise these errors. Later ones wait for a trigger."""
     live: dict[str, Any] | Exception | None = None
-    """What a live read of the job gives."""
+    """A direct read of the job returns or raises this."""
     unreadable: str = ""
     decide: Callable[[World], Reason] = lambda world: Reason.TRAINING
     hold: asyncio.Event | None = None
-    """Executions wait for it."""
+    """If present, this event blocks executions until it is set."""
     forgotten: list[str] = field(default_factory=list)
     events: list[dict[str, Any]] = field(default_factory=list)
     now: float = 0.0
@@ -91,7 +91,7 @@ class Harness:
         assert len(self.passes) == times, f"{len(self.passes)} passes"
 
     async def settled(self) -> None:
-        """The loop has come to rest."""
+        """Yield to the event loop until the reconcile loops are idle."""
         for _ in range(20):
             await asyncio.sleep(0)
 
@@ -105,7 +105,7 @@ async def harness() -> AsyncIterator[Harness]:
     await made.reconciler.stop(1.0)
 
 
-async def test_news_and_wakes_make_a_pass_and_old_news_do_not(harness: Harness) -> None:
+async def test_only_new_versions_and_wakes_trigger_a_reconcile(harness: Harness) -> None:
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
@@ -118,7 +118,7 @@ async def test_news_and_wakes_make_a_pass_and_old_news_do_not(harness: Harness) 
     harness.reconciler.wake("nobody")
 
 
-async def test_it_comes_back_by_itself_when_the_plan_says_so(harness: Harness) -> None:
+async def test_job_is_reconciled_again_after_the_requested_delay(harness: Harness) -> None:
     harness.results = [0.0, 0.01, 0.0]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(4)
@@ -142,7 +142,7 @@ async def test_a_deleted_job_is_forgotten_and_its_loop_ends(harness: Harness) ->
     assert harness.forgotten == ["u"] and harness.jobs.get("u") is None and not harness.reconciler.find_stuck_jobs(0.0)
 
 
-async def test_a_conflict_reads_the_job_and_decides_anew(harness: Harness) -> None:
+async def test_conflict_refetches_the_job_and_replans(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("u", 9, status={"attempt": 3})
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
@@ -160,7 +160,7 @@ async def test_a_conflict_over_a_deleted_job_ends_its_loop(harness: Harness) -> 
     await harness.passed(1)
 
 
-async def test_a_conflict_over_a_job_that_was_made_anew_serves_the_new_one(harness: Harness) -> None:
+async def test_conflict_with_a_recreated_job_reconciles_the_new_job(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("new", 9)
     harness.reconciler.on_job_updated(job_body("old", 5), from_stream=True)
@@ -168,7 +168,7 @@ async def test_a_conflict_over_a_job_that_was_made_anew_serves_the_new_one(harne
     assert harness.passes == ["old", "new"] and harness.forgotten == ["old"]
 
 
-async def test_endless_conflicts_slow_down(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_conflicts_back_off(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Conflict("modified")] * 50
     harness.live = job_body("u", 5)
@@ -178,7 +178,7 @@ async def test_endless_conflicts_slow_down(harness: Harness, monkeypatch: pytest
     assert len(harness.passes) == 4
 
 
-async def test_an_error_backs_off_and_wakes_do_not_hammer(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wakes_do_not_interrupt_error_backoff(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Unavailable("POST /x: no answer")]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
@@ -189,17 +189,17 @@ async def test_an_error_backs_off_and_wakes_do_not_hammer(harness: Harness, monk
     assert len(harness.passes) == 1
 
 
-async def test_what_failed_is_tried_again_and_said_once(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_error_is_retried_and_logged_once(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     harness.results = [Unavailable("POST /x: no answer")] * 2
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("it tries again", lambda: len(harness.passes) == 3)
-    failed = [line for line in caplog.messages if "a pass failed" in line]
-    assert len(failed) == 1 and "no answer" in failed[0], "said once, however often it fails"
+    failed = [line for line in caplog.messages if "reconcile failed" in line]
+    assert len(failed) == 1 and "no answer" in failed[0], "a repeated error is logged once"
     assert sum("Training" in line for line in caplog.messages) == 1, "the reason did not change"
 
 
-async def test_a_new_spec_may_be_the_remedy_and_is_tried_at_once(harness: Harness) -> None:
+async def test_spec_change_ends_error_backoff(harness: Harness) -> None:
     harness.results = [Unavailable("POST /x: no answer", retry_after=3600.0)]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await harness.passed(1)
@@ -209,12 +209,10 @@ async def test_a_new_spec_may_be_the_remedy_and_is_tried_at_once(harness: Harnes
     await harness.passed(2)
 
 
-async def test_a_mistake_in_one_job_does_not_stop_the_others(
-    harness: Harness, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_error_in_one_job_does_not_stop_others(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     def decide(world: World) -> Reason:
         if world.job.uid == "bad":
-            raise ZeroDivisionError("a mistake of ours")
+            raise ZeroDivisionError("an operator bug")
         return Reason.TRAINING
 
     harness.decide = decide
@@ -222,20 +220,20 @@ async def test_a_mistake_in_one_job_does_not_stop_the_others(
     harness.reconciler.on_job_updated(job_body("good", 5, name="good"), from_stream=True)
     await eventually("the good one passes", lambda: "good" in harness.passes)
     await eventually("the bad one is tried again", lambda: harness.passes.count("bad") == 2)
-    assert caplog.text.count("Traceback") == 1, "with its place, once"
+    assert caplog.text.count("Traceback") == 1, "the traceback is logged once"
     assert 'deepseekjob_reconcile_errors_total{kind="ZeroDivisionError"}' in harness.metrics.text().decode()
 
 
-async def test_a_lost_lease_is_told_and_nothing_is_tried(harness: Harness) -> None:
+async def test_lost_lease_is_raised_and_not_retried(harness: Harness) -> None:
     harness.results = [LeaseLost("not held")]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    with pytest.raises(LeaseLost, match="run out"):
+    with pytest.raises(LeaseLost, match="Lease expired"):
         await asyncio.wait_for(harness.reconciler.wait_for_lease_loss(), 5)
     harness.reconciler.wake("u")
     await harness.passed(1)
 
 
-async def test_what_can_not_be_read_is_left_alone_and_said(harness: Harness) -> None:
+async def test_unreadable_job_is_skipped_with_an_event(harness: Harness) -> None:
     harness.unreadable = "status.attempt is 'four': not a number"
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("an event", lambda: harness.events)
@@ -260,7 +258,7 @@ async def test_a_pass_that_never_ends_is_stuck(harness: Harness) -> None:
     assert harness.reconciler.find_stuck_jobs(300.0) == [], "waiting is not being stuck"
 
 
-async def test_a_stop_lets_a_pass_end(harness: Harness) -> None:
+async def test_stop_waits_for_running_passes(harness: Harness) -> None:
     harness.hold = asyncio.Event()
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     harness.reconciler.on_job_updated(job_body("idle", 5, name="idle"), from_stream=True)

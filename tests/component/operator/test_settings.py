@@ -1,4 +1,4 @@
-"""The operator's environment: names, defaults, and mistakes that are said."""
+"""Tests for reading the operator's settings from environment variables."""
 
 import pytest
 
@@ -10,7 +10,7 @@ def test_an_empty_environment_has_all_defaults() -> None:
     assert from_environment({"CIUIC_HUB_PORT": ""}) == Settings()
 
 
-def test_everything_can_be_said() -> None:
+def test_all_settings_are_read_from_the_environment() -> None:
     chosen = from_environment(
         {
             "CIUIC_RELEASE_NAME": "ds",
@@ -52,7 +52,7 @@ def test_everything_can_be_said() -> None:
         ("CIUIC_ALERT_RECEIVERS", "oncall"),
     ],
 )
-def test_a_mistake_names_variable_value_and_remedy(name: str, value: str) -> None:
-    with pytest.raises(SettingsError, match=f"^{name} is '?{value}'?; write ") as mistake:
+def test_error_names_variable_value_and_remedy(name: str, value: str) -> None:
+    with pytest.raises(SettingsError, match=f"^{name} is '?{value}'?; use ") as mistake:
         from_environment({name: value})
     assert len(str(mistake.value)) < 200

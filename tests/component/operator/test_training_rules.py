@@ -1,4 +1,4 @@
-"""What the API server says of `spec.training` at `kubectl apply`: bad values get their sentence, good ones their defaults."""
+"""Tests for the API server's validation and defaulting of `spec.training`."""
 
 import json
 import subprocess
@@ -96,7 +96,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
             "training.deepspeed.train_batch_size is not supported: it is derived from",
         ),
         ({"deepspeed": {"prescale_gradients": True}}, 'unknown field "spec.training.deepspeed.prescale_gradients"'),
-        # its sequence parallelism takes MLA's heads for as wide as their rotary part, and fails
+        # DeepSpeed's sequence parallelism fails because it assumes that MLA heads have only the rotary dimension.
         (
             {"deepspeed": {"sequence_parallel_size": 2}},
             'unknown field "spec.training.deepspeed.sequence_parallel_size"',
@@ -176,7 +176,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; set a lower value"),
     ],
 )
-def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence: str) -> None:
+def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, sentence: str) -> None:
     result = applied(api, training)
     assert result.returncode != 0 and sentence in result.stderr, result.stderr
 
@@ -217,7 +217,7 @@ def test_it_is_refused_with_a_sentence(api: ApiServer, training: Json, sentence:
         ),
     ],
 )
-def test_of_ones_own_script(api: ApiServer, fields: Json, sentence: str) -> None:
+def test_custom_script_command_is_validated(api: ApiServer, fields: Json, sentence: str) -> None:
     result = applied(api, None, **({"nodes": 2, "checkpoint": None} | fields))
     assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
 
@@ -240,7 +240,7 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
         ({"accelerator": "custom", "customAccelerator": CUSTOM}, ""),
     ],
 )
-def test_a_custom_accelerator_brings_its_row(api: ApiServer, fields: Json, sentence: str) -> None:
+def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: Json, sentence: str) -> None:
     result = applied(api, {}, **fields)
     assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
 
@@ -275,7 +275,7 @@ def test_a_custom_accelerator_brings_its_row(api: ApiServer, fields: Json, sente
         {"learningRate": {"schedule": "QuarterCosine", "warmup": "LayerWise", "reduceOnPlateau": {"floor": 0.5}}},
     ],
 )
-def test_the_server_fills_in_what_the_trainer_would(api: ApiServer, training: Json) -> None:
+def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Json) -> None:
     result = applied(api, training)
     assert result.returncode == 0, result.stderr
     assert (

@@ -1,4 +1,4 @@
-"""Transport against a small HTTP server: bytes in, bytes out, and the operator's own errors."""
+"""Tests for the HTTP transport and its error mapping, against a local server."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -28,7 +28,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 class Served:
-    """An HTTP server whose answer a test sets."""
+    """This HTTP server delegates to a handler that each test sets."""
 
     handler: Handler
 
@@ -67,10 +67,10 @@ async def test_a_call_carries_token_query_and_body(served: tuple[Served, Transpo
     assert body == b'[{"op": "add", "path": "/status", "value": {"loss": "1.0"}}]'
 
 
-async def test_a_proxy_for_chats_is_not_asked_for_the_api_server(
+async def test_in_cluster_client_ignores_proxy_variables(
     served: tuple[Served, Transport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The chart's extraEnv sets it for the whole process."""
+    """The chart's extraEnv sets the proxy for the whole process, although only alerts need it."""
     server, direct = served
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -89,8 +89,8 @@ async def test_a_proxy_for_chats_is_not_asked_for_the_api_server(
     await transport.close()
 
 
-async def test_what_may_not_be_written_any_more_is_not_when_its_turn_comes(served: tuple[Served, Transport]) -> None:
-    """The Lease may be lost while others are served."""
+async def test_leadership_is_checked_after_queuing(served: tuple[Served, Transport]) -> None:
+    """The Lease can be lost while a request waits in the queue."""
     server, transport = served
     let_go, asked = asyncio.Event(), list[str]()
 
@@ -104,7 +104,7 @@ async def test_what_may_not_be_written_any_more_is_not_when_its_turn_comes(serve
 
     server.handler = answer
     calls = [asyncio.create_task(transport.call("GET", "/job", seconds=60.0)) for _ in range(MAX_CONCURRENT_REQUESTS)]
-    await eventually("all turns are taken", lambda: len(asked) == MAX_CONCURRENT_REQUESTS)
+    await eventually("all permits are in use", lambda: len(asked) == MAX_CONCURRENT_REQUESTS)
     late = asyncio.create_task(transport.call("DELETE", "/pod", allow=refuse))
     await asyncio.sleep(0)
     assert not late.done()
@@ -115,8 +115,8 @@ async def test_what_may_not_be_written_any_more_is_not_when_its_turn_comes(serve
     assert "/pod" not in asked
 
 
-async def test_calls_of_many_jobs_wait_for_their_turn_and_the_lease_does_not(served: tuple[Served, Transport]) -> None:
-    """In one queue with them its renewal would come too late."""
+async def test_lease_requests_bypass_the_queue(served: tuple[Served, Transport]) -> None:
+    """A renewal could miss its deadline if it queued behind job requests."""
     server, transport = served
     let_go, under_way = asyncio.Event(), 0
 
@@ -133,7 +133,7 @@ async def test_calls_of_many_jobs_wait_for_their_turn_and_the_lease_does_not(ser
     calls = [
         asyncio.create_task(transport.call("PATCH", "/job", seconds=60.0)) for _ in range(3 * MAX_CONCURRENT_REQUESTS)
     ]
-    await eventually("as many as may are under way", lambda: under_way == MAX_CONCURRENT_REQUESTS)
+    await eventually("all permits are in use", lambda: under_way == MAX_CONCURRENT_REQUESTS)
     assert await transport.call("PUT", "/lease", seconds=60.0, waits=False) == b"well"
     let_go.set()
     assert await asyncio.gather(*calls) == [b"well"] * len(calls)
@@ -155,7 +155,9 @@ async def test_calls_of_many_jobs_wait_for_their_turn_and_the_lease_does_not(ser
         (504, "Timeout", Unavailable),
     ],
 )
-async def test_refusals(served: tuple[Served, Transport], status: int, reason: str, kind: type[KubeError]) -> None:
+async def test_http_status_is_mapped_to_an_error_type(
+    served: tuple[Served, Transport], status: int, reason: str, kind: type[KubeError]
+) -> None:
     server, transport = served
 
     async def answer(_: web.BaseRequest) -> web.Response:
@@ -170,7 +172,7 @@ async def test_refusals(served: tuple[Served, Transport], status: int, reason: s
         assert refused.value.retry_after == 7
 
 
-async def test_an_answer_that_is_no_status_is_told(served: tuple[Served, Transport]) -> None:
+async def test_plain_text_error_body_is_included(served: tuple[Served, Transport]) -> None:
     server, transport = served
 
     async def answer(_: web.BaseRequest) -> web.Response:
@@ -181,14 +183,14 @@ async def test_an_answer_that_is_no_status_is_told(served: tuple[Served, Transpo
         await transport.call("GET", "/apis/ciuic.io/v1alpha1/deepseekjobs")
 
 
-async def test_a_call_that_takes_too_long_is_given_up(served: tuple[Served, Transport]) -> None:
+async def test_slow_request_times_out(served: tuple[Served, Transport]) -> None:
     server, transport = served
     server.handler = never
     with pytest.raises(Unavailable):
         await transport.call("GET", "/x", seconds=0.1)
 
 
-async def test_nobody_listens() -> None:
+async def test_connection_failure_raises_unavailable() -> None:
     transport = Transport(ApiClient(Configuration(host="http://127.0.0.1:1")))
     with pytest.raises(Unavailable):
         await transport.call("GET", "/x")
@@ -197,7 +199,7 @@ async def test_nobody_listens() -> None:
     await transport.close()
 
 
-async def test_lines_of_any_length_in_any_pieces(served: tuple[Served, Transport]) -> None:
+async def test_long_and_fragmented_lines_are_reassembled(served: tuple[Served, Transport]) -> None:
     server, transport = served
     long = b"x" * 300_000
 
@@ -209,10 +211,10 @@ async def test_lines_of_any_length_in_any_pieces(served: tuple[Served, Transport
         return response
 
     server.handler = answer
-    assert await lines(transport) == [b"one", b"two", long + long, b"last"], "a line that was cut off is none"
+    assert await lines(transport) == [b"one", b"two", long + long, b"last"], "an incomplete line is dropped"
 
 
-async def test_a_silent_stream_is_given_up(served: tuple[Served, Transport]) -> None:
+async def test_idle_watch_times_out(served: tuple[Served, Transport]) -> None:
     server, transport = served
 
     async def answer(request: web.BaseRequest) -> web.StreamResponse:
@@ -228,7 +230,7 @@ async def test_a_silent_stream_is_given_up(served: tuple[Served, Transport]) -> 
                 pass
 
 
-async def test_a_refused_watch(served: tuple[Served, Transport]) -> None:
+async def test_expired_watch_raises_gone(served: tuple[Served, Transport]) -> None:
     server, transport = served
 
     async def answer(_: web.BaseRequest) -> web.Response:

@@ -1,4 +1,4 @@
-"""Store and Watch against scripted answers: what a server may send, in any order, breaks neither."""
+"""Tests for the informer's Store and Watch against scripted API server responses."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -49,7 +49,7 @@ def page(*things: dict[str, Any], version: int) -> Page:
 
 
 class Log:
-    """A store and the changes it told of, by phase."""
+    """This wraps a Store and records each change as a pair of pod phases."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -70,7 +70,7 @@ def record(name: str, version: int, phase: str = "Pending") -> PodRecord:
 
 
 class TestStore:
-    def test_keys_follow_an_object(self) -> None:
+    def test_indexes_follow_object_changes(self) -> None:
         log = Log()
         pod = body("a", 1)
         log.store.update_from_watch(parse_pod(msgspec.json.encode(pod)))
@@ -82,7 +82,7 @@ class TestStore:
             not log.store.by_index("node", "n1") and not log.store.by_index("owner", "job-uid") and len(log.store) == 0
         )
 
-    def test_what_was_created_is_there_before_the_watch_has_shown_it(self) -> None:
+    def test_created_object_is_cached_before_the_watch_event(self) -> None:
         log = Log()
         log.store.advance(10)
         log.store.update_from_response(record("a", 11))
@@ -90,7 +90,7 @@ class TestStore:
         log.store.update_from_watch(record("a", 11))
         assert log.changes == [(None, "Pending")], "the watch's copy of the same version is no change"
 
-    def test_an_answer_that_comes_late_does_not_bring_back_what_was_deleted(self) -> None:
+    def test_late_response_does_not_restore_a_deleted_object(self) -> None:
         log = Log()
         log.store.update_from_watch(record("a", 11))
         log.store.remove("uid-a", 12)
@@ -104,7 +104,7 @@ class TestStore:
         (pod,) = log.store.by_index("owner", "job-uid")
         assert pod.pod.phase == "Running"
 
-    def test_a_list_deletes_what_it_lacks_but_not_what_is_younger(self) -> None:
+    def test_list_removes_missing_objects_but_keeps_newer_ones(self) -> None:
         log = Log()
         log.store.update_from_watch(record("old", 5))
         log.store.update_from_response(record("young", 30))
@@ -114,17 +114,17 @@ class TestStore:
 
 @dataclass
 class Server:
-    """Plays a script: answers to lists and to watches, the latter line by line; a number is what the clock shows then."""
+    """This fake server replays scripted list and watch responses. A number in a watch script sets the clock."""
 
     lists: list[Page | Exception] = field(default_factory=list)
     streams: list[list[bytes | Exception | float]] = field(default_factory=list)
     now: float = 0.0
     since: list[str] = field(default_factory=list)
-    """The versions that watches asked for."""
+    """The watch requests started from these resourceVersions."""
     silence: list[float] = field(default_factory=list)
     listed: int = 0
     idle: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when the script is over and the last stream is open."""
+    """This event is set when the script is exhausted and the last watch is open."""
 
     async def pages(self) -> AsyncIterator[Page]:
         self.listed += 1
@@ -133,9 +133,9 @@ class Server:
             raise answer
         yield answer
 
-    async def stream(self, version: str, silence_seconds: float) -> AsyncGenerator[bytes]:
+    async def stream(self, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         self.since.append(version)
-        self.silence.append(silence_seconds)
+        self.silence.append(idle_timeout_seconds)
         if not self.streams:
             self.idle.set()
             await asyncio.Event().wait()
@@ -181,7 +181,7 @@ async def test_list_then_watch() -> None:
     with watching(server, log) as watch:
         await played(server)
         assert watch.synced.is_set() and log.names == {"a", "b"}
-    assert server.since == ["5", "50"], "after a clean end it goes on from the bookmark"
+    assert server.since == ["5", "50"], "the watch resumes from the bookmark"
     assert log.changes == [(None, "Pending"), (None, "Pending"), ("Pending", "Running")]
 
 
@@ -206,18 +206,20 @@ async def test_410_lists_again_and_deletes_what_vanished(gone: bytes | Exception
     ],
     ids=["broken", "error event", "cut line"],
 )
-async def test_a_broken_stream_goes_on_where_it_broke(end: bytes | Exception, caplog: pytest.LogCaptureFixture) -> None:
+async def test_interrupted_watch_resumes_from_the_last_event(
+    end: bytes | Exception, caplog: pytest.LogCaptureFixture
+) -> None:
     server, log = Server(), Log()
     server.lists = [page(version=5)]
     server.streams = [[event("ADDED", body("a", 6)), bookmark(40), end], [end], [event("ADDED", body("b", 41))]]
     with watching(server, log):
         await played(server)
     assert server.since == ["5", "40", "40", "41"] and server.listed == 1 and log.names == {"a", "b"}
-    assert sum("interrupted" in line for line in caplog.messages) == 1, "said once"
+    assert sum("interrupted" in line for line in caplog.messages) == 1, "logged once"
 
 
-async def test_streams_that_work_and_are_cut_are_taken_up_again_at_once() -> None:
-    """As behind a proxy that lets none last."""
+async def test_watch_progress_resets_the_backoff() -> None:
+    """Some proxies regularly close healthy connections."""
     server, log = Server(), Log()
     server.lists = [page(version=5)]
     server.streams = [[bookmark(number), Unavailable("cut")] for number in range(10, 24)]
@@ -233,7 +235,7 @@ async def test_a_failing_list_is_tried_again() -> None:
         assert watch.synced.is_set() and log.names == {"a"}
 
 
-async def test_an_object_that_can_not_be_read_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unparsable_object_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
     server, log = Server(), Log()
     broken = body("broken", 6)
     broken["status"]["phase"] = 7
@@ -241,10 +243,10 @@ async def test_an_object_that_can_not_be_read_is_left_out(caplog: pytest.LogCapt
     server.streams = [[event("MODIFIED", broken), event("ADDED", body("b", 8))]]
     with watching(server, log):
         await played(server)
-    assert log.names == {"a", "b"} and sum("left out" in line for line in caplog.messages) == 1
+    assert log.names == {"a", "b"} and sum("cannot be parsed" in line for line in caplog.messages) == 1
 
 
-async def test_an_open_but_silent_stream_is_no_progress() -> None:
+async def test_idle_connection_is_not_progress() -> None:
     server, log = Server(), Log()
     server.lists = [page(version=5)]
     server.streams = [[301.0, Unavailable("broken")]]
@@ -254,7 +256,7 @@ async def test_an_open_but_silent_stream_is_no_progress() -> None:
     assert server.silence == [70.0, 70.0], "the transport ends a stream that is silent for longer"
 
 
-async def test_in_a_quiet_cluster_silence_is_no_failure(caplog: pytest.LogCaptureFixture) -> None:
+async def test_idle_timeout_without_missed_changes_is_not_a_failure(caplog: pytest.LogCaptureFixture) -> None:
     server, log = Server(), Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 3), version=5)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")]]
@@ -263,7 +265,7 @@ async def test_in_a_quiet_cluster_silence_is_no_failure(caplog: pytest.LogCaptur
         assert watch.age() == 0 and not caplog.messages, "the list says that nothing was missed"
 
 
-async def test_a_stream_that_keeps_changes_to_itself_grows_old(caplog: pytest.LogCaptureFixture) -> None:
+async def test_watch_age_grows_if_changes_are_missed(caplog: pytest.LogCaptureFixture) -> None:
     server, log = Server(), Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 9, "Running"), version=9), page(version=12)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")], [140.0, WatchTimeout("nothing came for 70 s")]]
@@ -271,7 +273,7 @@ async def test_a_stream_that_keeps_changes_to_itself_grows_old(caplog: pytest.Lo
         await played(server)
         assert watch.age() == 140
     assert log.changes == [(None, "Pending"), ("Pending", "Running"), ("Running", None)], "nothing is missed for long"
-    assert sum("silent about 1 changes" in line for line in caplog.messages) == 2
+    assert sum("missed 1 changes" in line for line in caplog.messages) == 2
 
 
 async def test_bookmarks_are_progress() -> None:
@@ -280,7 +282,7 @@ async def test_bookmarks_are_progress() -> None:
     now = [0.0]
     lines: asyncio.Queue[bytes] = asyncio.Queue()
 
-    async def stream(version: str, silence_seconds: float) -> AsyncGenerator[bytes]:
+    async def stream(version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         while True:
             yield await lines.get()
 

@@ -1,4 +1,4 @@
-"""The accounts of a job: stories in virtual time through the planner, and the arithmetic alone."""
+"""Tests for goodput accounting, both through the planner in virtual time and as pure arithmetic."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -47,7 +47,7 @@ SECOND = 1000
 
 @dataclass
 class Job:
-    """A job whose status lives on from look to look. Its ranks have just been told to run for the first time."""
+    """This job keeps its status between reconciles. Its ranks have just been started for the first time."""
 
     status: JobStatus = field(default_factory=lambda: status(State.STARTING))
     suspend: bool = False
@@ -60,7 +60,7 @@ class Job:
         seen = world(of, pods, dict(enumerate(reports)))
         agents = {uid: replace(agent, heartbeat_age_seconds=heard_seconds_ago) for uid, agent in seen.agents.items()}
         plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds), agents=agents))
-        # As the API server gives it back: everything there is must live through JSON.
+        # Round-trip the status through JSON, as the API server does.
         self.status = JobStatus.model_validate(plan.status.to_json())
         return plan
 
@@ -88,7 +88,7 @@ class Job:
 
 
 def trained() -> Job:
-    """Let go at 0, the first step after 20 s, then one step in 10 s until step 9 at 100 s."""
+    """Return a job that started at 0 s, completed step 1 at 20 s and then one step every 10 s, up to step 9."""
     one = Job()
     one.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
@@ -96,7 +96,7 @@ def trained() -> Job:
     return one
 
 
-def test_starting_is_lost_and_training_is_kept() -> None:
+def test_startup_is_unproductive_and_training_is_productive() -> None:
     one = Job()
     one.at(0, quiet(0, 1), quiet(1, 1))
     assert one.status.ettr is None
@@ -106,7 +106,7 @@ def test_starting_is_lost_and_training_is_kept() -> None:
     assert (one.status.ettr, one.status.ettr_last_hour, one.status.lost_steps) == ("0.800", "0.800", 0)
 
 
-def test_a_step_that_takes_long_is_not_called_lost() -> None:
+def test_slow_step_counts_as_productive() -> None:
     one = trained()
     one.trains(104, 9)
     assert one.status.ettr == "0.800"
@@ -114,8 +114,8 @@ def test_a_step_that_takes_long_is_not_called_lost() -> None:
     assert one.status.ettr == "0.900"
 
 
-def test_a_crash_and_a_restore_from_memory() -> None:
-    """Steps 8 and 9 are lost, and the time until a step is completed again."""
+def test_restore_from_memory_records_lost_steps_and_stages() -> None:
+    """Steps 8 and 9 are lost, as is the time until the next completed step."""
     one = trained()
     plan = one.fails(103, 9, ago=2.0)
     assert plan.urgent and one.status.attempt == 2
@@ -128,7 +128,7 @@ def test_a_crash_and_a_restore_from_memory() -> None:
     plan = one.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
     assert not plan.urgent
     loading = [trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.INIT),)) for slot in (0, 1)]
-    assert one.at(108, *loading).urgent, "a stage that ended is written at once"
+    assert one.at(108, *loading).urgent, "a completed stage is written immediately"
     one.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
     one.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
     assert one.status.state is State.RESTARTING and not one.entry().recovered
@@ -142,8 +142,8 @@ def test_a_crash_and_a_restore_from_memory() -> None:
     assert failure is not None and failure.detected_seconds == 2
 
 
-def test_an_old_report_of_the_others_does_not_make_the_loss_smaller() -> None:
-    """Short steps: the failed rank's report is of now, the others' of some steps before."""
+def test_stale_reports_do_not_reduce_lost_steps() -> None:
+    """With short steps, the failed rank's report can be several steps ahead of the other reports."""
     one = trained()
     why = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
     one.at(101, trains(0, 1, 9), ended(1, -9, 1, 14, failure=why))
@@ -151,8 +151,8 @@ def test_an_old_report_of_the_others_does_not_make_the_loss_smaller() -> None:
     assert (one.entry().lost_steps, one.status.lost_steps) == (5, 5)
 
 
-def test_the_first_step_of_all_ranks_is_written_at_once() -> None:
-    """Time is kept from there on; a slower write would lose what lies between."""
+def test_first_completed_step_is_written_immediately() -> None:
+    """Productive time starts at this step, so a delayed write would undercount it."""
     one = trained()
     one.fails(103, 9)
     one.is_let_go(105, 2, 7)
@@ -172,7 +172,7 @@ def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
     assert one.status.ettr == "0.444"  # and 60 s since: 80 of 180 s
 
 
-def test_a_start_at_step_0_keeps_nothing() -> None:
+def test_restart_from_step_0_discards_all_productive_time() -> None:
     one = trained()
     one.fails(100, 9)
     one.at(110, quiet(0, 2), quiet(1, 2))
@@ -191,8 +191,8 @@ def test_work_that_is_lost_twice_is_counted_once_in_time_and_twice_in_steps() ->
     assert one.status.ettr == "0.428"  # still the 60 s until step 7, now of 140
 
 
-def test_a_crash_during_the_recovery() -> None:
-    """The first failure stays as it was when the second came; nothing was kept in between."""
+def test_crash_during_recovery_is_a_separate_failure() -> None:
+    """The first failure stays unrecovered, and the time between the two failures is unproductive."""
     one = trained()
     one.fails(100, 9)
     one.is_let_go(110, 2, 8)
@@ -207,7 +207,7 @@ def test_a_crash_during_the_recovery() -> None:
     assert one.status.ettr == "0.500"  # 70 of 140 s
 
 
-def test_a_suspension_does_not_count() -> None:
+def test_suspended_time_is_excluded() -> None:
     one = trained()
     one.suspend = True
     one.trains(100, 9)
@@ -225,7 +225,7 @@ def test_a_suspension_does_not_count() -> None:
     assert one.status.ettr == "0.800"
 
 
-def test_a_failure_before_a_suspension_is_not_recovered_by_what_comes_after() -> None:
+def test_resuming_does_not_complete_a_recovery_from_before_suspension() -> None:
     one = trained()
     one.fails(100, 9)
     one.suspend = True
@@ -239,8 +239,8 @@ def test_a_failure_before_a_suspension_is_not_recovered_by_what_comes_after() ->
     assert one.status.lost_steps == 1
 
 
-def test_an_operator_that_was_away() -> None:
-    """What trained on without it is kept; a failure that it comes back to began when the agent says it did."""
+def test_operator_downtime_does_not_distort_goodput() -> None:
+    """Training during the downtime is productive, and a failure is dated by the agent's report."""
     one = trained()
     one.trains(700, 69)
     assert one.status.ettr == "0.971"  # 680 of 700 s
@@ -252,14 +252,14 @@ def test_an_operator_that_was_away() -> None:
     )
 
 
-def test_an_operator_that_comes_back_to_silence_changes_nothing() -> None:
+def test_missing_reports_leave_goodput_unchanged() -> None:
     one = trained()
     before = one.status
     one.at(110)
     assert (one.status.goodput, one.status.ettr) == (before.goodput, before.ettr)
 
 
-def test_a_job_of_an_older_operator_begins_its_account_where_it_is() -> None:
+def test_accounting_starts_at_the_current_step_if_the_status_has_none() -> None:
     one = Job(status())
     one.trains(0, 500)
     one.trains(10, 501)
@@ -270,7 +270,7 @@ def test_a_job_of_an_older_operator_begins_its_account_where_it_is() -> None:
     assert (one.status.ettr, one.status.lost_steps) == ("0.500", 0)
 
 
-def test_a_hang_is_dated_back_to_the_last_movement() -> None:
+def test_hang_is_dated_to_the_last_progress() -> None:
     one = Job()
     one.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
@@ -286,14 +286,14 @@ def test_a_hang_is_dated_back_to_the_last_movement() -> None:
     assert one.status.last_failure is not None and one.status.last_failure.recovered_seconds == 2014
 
 
-def test_a_script_has_stages_and_no_share() -> None:
+def test_custom_script_has_no_ettr() -> None:
     one = status(State.STARTING)
     seen = world(job(one, command=("python", "train.py")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)})
     assert planner.plan(seen).status.ettr is None
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, State.COMPLETE), (-9, State.FAILED)])
-def test_a_job_that_is_over_changes_no_more(code: int, state: State) -> None:
+def test_goodput_of_a_finished_job_is_final(code: int, state: State) -> None:
     one = trained()
     one.watchdog = False
     one.status = one.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else one.status
@@ -304,8 +304,8 @@ def test_a_job_that_is_over_changes_no_more(code: int, state: State) -> None:
     assert (one.status.state, one.status.goodput, one.status.ettr) == final and final[0] is state
 
 
-def test_the_first_of_several_faults_dates_them_all() -> None:
-    """A lost pod is the cause; that its peer's rank had ended a while before says since when nothing was done."""
+def test_failure_is_dated_by_the_earliest_fault() -> None:
+    """The failed pod is the cause, but an earlier rank exit shows when training stopped."""
     one = trained()
     why = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
     broken = ended(0, 1, step=9, failure=why)
@@ -316,7 +316,7 @@ def test_the_first_of_several_faults_dates_them_all() -> None:
     assert two.entry().reason == "RankFailed" and two.entry().stages == Stages(detect=30_000, decide=2000)
 
 
-def test_the_status_of_a_job_that_failed_much_stays_small() -> None:
+def test_status_stays_small_after_many_failures() -> None:
     one = trained()
     step, now, attempt = 9, 100.0, 1
     for _ in range(12):
@@ -331,18 +331,18 @@ def test_the_status_of_a_job_that_failed_much_stays_small() -> None:
     assert len(one.status.failure_history) == 8 and len(text) < 10_000, f"{len(text)} bytes"
 
 
-# ---- the arithmetic alone
+# ---- arithmetic
 
 
 def steady(until: int, every: int = 10 * SECOND) -> Goodput:
-    """Steps of equal length without any loss."""
+    """Return the goodput of a job with equally long steps and no failures."""
     one = record_step(start_accounting(NOW, 0), 1, 0, NOW)
     for number in range(1, until // every + 1):
         one = record_step(one, 1, number, NOW + timedelta(milliseconds=number * every))
     return one
 
 
-def test_marks_are_few_and_the_last_hour_is_among_them() -> None:
+def test_downsampled_marks_cover_the_last_hour() -> None:
     one = steady(10 * HOUR_MILLISECONDS)
     assert len(one.marks) <= 20 and one.marks[0] == ProgressMark(
         step=0, elapsed_milliseconds=0, productive_milliseconds=0
@@ -354,8 +354,8 @@ def test_marks_are_few_and_the_last_hour_is_among_them() -> None:
 
 
 @pytest.mark.parametrize("back", [1, 2, 30, 359, 720, 3000])
-def test_a_roll_back_finds_the_moment_of_its_step(back: int) -> None:
-    """Of steady steps to the step, however few marks are left."""
+def test_restore_interpolates_the_time_of_its_step(back: int) -> None:
+    """With equally long steps, interpolation is exact even after downsampling."""
     one = steady(10 * HOUR_MILLISECONDS)
     tip = one.marks[-1]
     assert (
@@ -364,7 +364,7 @@ def test_a_roll_back_finds_the_moment_of_its_step(back: int) -> None:
     )
 
 
-def test_the_last_hour_forgets_what_came_before() -> None:
+def test_last_hour_ettr_ignores_earlier_losses() -> None:
     one = steady(HOUR_MILLISECONDS)
     one = record_step(one, 2, 361, NOW + timedelta(hours=2))  # an hour of recovery
     assert (compute_ettr(one, 2 * HOUR_MILLISECONDS), compute_ettr_last_hour(one, 2 * HOUR_MILLISECONDS)) == (
@@ -376,7 +376,7 @@ def test_the_last_hour_forgets_what_came_before() -> None:
     assert compute_ettr_last_hour(one, 3 * HOUR_MILLISECONDS) == "1.000"
 
 
-def test_a_clock_that_goes_back_takes_nothing_away() -> None:
+def test_backward_clock_jump_keeps_productive_time() -> None:
     one = steady(HOUR_MILLISECONDS)
     later = record_step(one, 1, 1000, NOW)
     assert later.marks[-1] == replace_mark(one.marks[-1], step=1000)
@@ -386,7 +386,7 @@ def replace_mark(mark: ProgressMark, step: int) -> ProgressMark:
     return mark.model_copy(update={"step": step})
 
 
-def test_a_lineage_that_came_from_another_job_is_not_its_account() -> None:
+def test_inherited_steps_add_no_productive_time() -> None:
     one = start_accounting(NOW, 500)
     one = record_step(one, 1, 501, NOW + timedelta(seconds=10))
     back = record_restore(one, 400)
@@ -396,15 +396,15 @@ def test_a_lineage_that_came_from_another_job_is_not_its_account() -> None:
     )
 
 
-def test_the_lineage_is_not_asked() -> None:
-    """The account stands on what was let go alone: links that were dropped from the status do not matter."""
+def test_goodput_is_independent_of_the_lineage() -> None:
+    """Dropping lineage entries from the status does not affect goodput."""
     one = trained()
     one.status = one.status.model_copy(update={"lineage": (LineageLink(attempt=1),)})
     one.trains(110, 10)
     assert one.status.ettr == "0.818"
 
 
-def test_pods_that_are_made_anew_are_a_stage() -> None:
+def test_pod_replacement_is_a_recovery_stage() -> None:
     one = trained()
     one.at(100, trains(0, 1, 9), pods=(pod(0), pod(1, phase="Failed", exit_message="gone")))
     assert one.status.attempt == 2 and one.entry().reason == "PodFailed"
@@ -413,8 +413,8 @@ def test_pods_that_are_made_anew_are_a_stage() -> None:
     assert one.entry().stages == Stages(detect=0, decide=0, kill=1000, pods=8000)
 
 
-def test_a_job_that_had_nothing_left_to_train_has_no_share() -> None:
-    """Applied again when it was done: it restores the last step and ends."""
+def test_job_with_no_remaining_steps_has_no_ettr() -> None:
+    """A completed job that is applied again restores the last step and exits."""
     one = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
     one.is_let_go(0, 2, 100, tier=Tier.S3)
     assert one.status.restored is not None and one.status.restored.step == 100
@@ -427,17 +427,17 @@ def test_a_job_that_had_nothing_left_to_train_has_no_share() -> None:
 @pytest.mark.parametrize(
     ("reason", "slot", "steps", "mistaken"),
     [
-        pytest.param("Hang", 1, (10, 10), 1, id="they had moved on"),
-        pytest.param("Hang", 1, (10, 9), 0, id="one of them was ahead of the others before"),
-        pytest.param("LogRuleTriggered", None, (10, 10), 1, id="no line had come"),
-        pytest.param("LogRuleTriggered", 1, (10, 10), 0, id="a line was the fault"),
-        pytest.param("RankKilled", 1, (10, 10), 0, id="a death is no judgement"),
+        pytest.param("Hang", 1, (10, 10), 1, id="all ranks progressed"),
+        pytest.param("Hang", 1, (10, 9), 0, id="only one rank is ahead"),
+        pytest.param("LogRuleTriggered", None, (10, 10), 1, id="expected log line is missing"),
+        pytest.param("LogRuleTriggered", 1, (10, 10), 0, id="error log line matched"),
+        pytest.param("RankKilled", 1, (10, 10), 0, id="rank was killed"),
     ],
 )
-def test_a_restart_of_ranks_that_moved_on_was_a_mistake(
+def test_restart_of_progressing_ranks_is_a_false_positive(
     reason: str, slot: int | None, steps: tuple[int, int], mistaken: int
 ) -> None:
-    """The last that is heard of the old attempt, while its ranks are being ended."""
+    """Progress is detected in the old attempt's last reports, while its ranks are being stopped."""
     one = trained()
     one.fails(103, 9)
     judged = one.entry().model_copy(update={"reason": reason, "slot": slot})

@@ -1,4 +1,4 @@
-"""Deadlines are told by a clock that no correction of the machine's can carry past them."""
+"""Tests that a jump in system time cannot trigger the planner's timeouts."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -8,7 +8,7 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 class Machine:
-    """Its uptime, and by how much its time of day is off."""
+    """This fake host has an adjustable uptime and wall clock offset."""
 
     def __init__(self) -> None:
         self.up_seconds = 0.0
@@ -21,14 +21,14 @@ class Machine:
         return SteadyClock(self.time, lambda: self.up_seconds)
 
 
-def test_it_shows_the_machines_time() -> None:
+def test_clock_follows_system_time() -> None:
     machine = Machine()
     clock = machine.clock()
     machine.up_seconds = 90.0
     assert clock() == machine.time()
 
 
-def test_a_jump_of_an_hour_adds_a_tenth_to_what_passes_until_it_is_made_good() -> None:
+def test_clock_catches_up_with_a_jump_at_ten_percent() -> None:
     machine = Machine()
     clock = machine.clock()
     before = clock()
@@ -42,7 +42,7 @@ def test_a_jump_of_an_hour_adds_a_tenth_to_what_passes_until_it_is_made_good() -
     assert clock() == machine.time()
 
 
-def test_it_never_goes_back() -> None:
+def test_clock_never_goes_backward() -> None:
     machine = Machine()
     clock = machine.clock()
     machine.off = -timedelta(hours=1)

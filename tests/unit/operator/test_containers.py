@@ -1,4 +1,4 @@
-"""Containers that the kubelet does not start, or not again: nothing is made without end, and nothing is believed for ever."""
+"""Tests for how the planner handles containers that the kubelet fails to start or restart."""
 
 from datetime import timedelta
 from typing import Any
@@ -36,8 +36,8 @@ from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconn
         ("CrashLoopBackOff", Reason.CREATING_PODS),
     ],
 )
-def test_ranks_whose_container_can_not_start_again_are_gone(waiting_reason: str, reason: Reason) -> None:
-    """What its agent said last is not so any more."""
+def test_container_that_cannot_restart_ends_the_attempt(waiting_reason: str, reason: Reason) -> None:
+    """The container status overrides the agent's last report."""
     down = pod(1, waiting_reason=waiting_reason, waiting_message="401", exit_message="OOMKilled, exit code 137")
     of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
     plan = planner.plan(of)
@@ -57,10 +57,10 @@ def test_ranks_whose_container_can_not_start_again_are_gone(waiting_reason: str,
         ({"exit_code": 137, "restarts": 1, "ran_seconds": 601.0}, 60.0, False),
     ],
 )
-def test_the_kubelets_pause_before_it_starts_an_agent_again_is_not_waited_for(
+def test_pod_is_replaced_instead_of_waiting_for_kubelet_backoff(
     container: dict[str, Any], seconds: float, is_replaced: bool
 ) -> None:
-    """It grows to five minutes, and the kubelet says late that it waits."""
+    """The kubelet's backoff grows to five minutes and appears late in the pod status."""
     of = world(job(restarting()), (pod(0), pod(1, **container)), {0: quiet(0, 2), 1: trains(1)})
     plan = planner.plan(disconnect_agent(of, 1, seconds))
     assert deletes("tiny-1-1")(plan) == is_replaced
@@ -68,8 +68,8 @@ def test_the_kubelets_pause_before_it_starts_an_agent_again_is_not_waited_for(
 
 
 @pytest.mark.parametrize("said", [{}, {1: quiet(1, 2)}])
-def test_an_agent_that_ends_before_its_ranks_start_would_do_so_in_the_next_pod_too(said: dict[int, Report]) -> None:
-    """Nothing of it counts as a restart, and pods would be made without end."""
+def test_pod_is_not_replaced_if_its_agent_crashes_before_ranks_start(said: dict[int, Report]) -> None:
+    """Such crashes do not count as restarts, so pods would be recreated forever."""
     down = pod(1, waiting_reason="CrashLoopBackOff", exit_message="OOMKilled, exit code 137")
     plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}))
     if said:
@@ -79,8 +79,8 @@ def test_an_agent_that_ends_before_its_ranks_start_would_do_so_in_the_next_pod_t
     assert plan.reason is Reason.POD_FAILED and not deletes("tiny-1-1")(plan)
 
 
-def test_a_container_that_is_about_to_be_restarted_is_no_lost_pod() -> None:
-    """At the first time that takes the kubelet a moment. The pod is well, and holds copies in memory."""
+def test_restarting_container_is_not_a_lost_pod() -> None:
+    """The first container restart is fast, and the pod keeps its snapshots."""
     down = pod(1, exit_code=137, exit_message="OOMKilled, exit code 137")
     for seconds in (1.0, 30.0):
         of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
@@ -91,15 +91,15 @@ def test_a_container_that_is_about_to_be_restarted_is_no_lost_pod() -> None:
 
 
 def refused(incarnation: int, world_now: World, behind_seconds: float = 0.0) -> Pod:
-    """By a kubelet whose GPUs lie on other sockets than its CPUs."""
+    """Return a pod that the kubelet rejected because its GPUs and CPUs are on different NUMA nodes."""
     why = "Resources cannot be allocated with Topology locality"
     made = pod(1, incarnation, phase="Failed", status_reason="TopologyAffinityError", status_message=why)
     return replace(made, created_at=world_now.now + timedelta(seconds=behind_seconds))
 
 
 @pytest.mark.parametrize(("behind_seconds", "least", "most"), [(0.0, 8, 20), (3600.0, 20, 40)])
-def test_a_pod_that_its_node_refuses_is_made_again_after_a_pause(behind_seconds: float, least: int, most: int) -> None:
-    """The scheduler does not learn of it, and chooses the same node again. The operator's clock may be behind the server's."""
+def test_pod_rejected_by_its_node_is_recreated_with_backoff(behind_seconds: float, least: int, most: int) -> None:
+    """The scheduler picks the same node again. The operator's clock may be behind the API server's."""
     waits = status(State.PENDING, 0, ranks_started=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
     of = world(job(waits), (pod(0),), {0: quiet(0, 0)})
     made: list[int] = []
@@ -120,8 +120,8 @@ def test_a_pod_that_its_node_refuses_is_made_again_after_a_pause(behind_seconds:
 
 
 @pytest.mark.parametrize("refuses", [False, True])
-def test_a_node_on_which_pods_do_not_start_is_left_once(refuses: bool) -> None:
-    """The next time it may be no node's fault."""
+def test_only_the_first_node_that_fails_to_start_a_pod_is_excluded(refuses: bool) -> None:
+    """If the pod also fails on a second node, the nodes are probably not the cause."""
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "bad", "other")}
     fields: dict[str, Any] = (
         {"phase": "Failed", "status_reason": "TopologyAffinityError", "created_at": NOW}
@@ -145,11 +145,11 @@ def test_a_node_on_which_pods_do_not_start_is_left_once(refuses: bool) -> None:
     yesterday = waits.model_copy(
         update={"excluded_nodes": (blamed.model_copy(update={"until": "2026-11-30T16:00:00Z"}),)}
     )
-    assert deletes("tiny-1-2")(seen(yesterday, "other")), "that was for another start"
+    assert deletes("tiny-1-2")(seen(yesterday, "other")), "the exclusion is from an earlier start"
 
 
 def test_a_pod_that_only_a_sidecar_keeps_running_is_replaced() -> None:
-    """A probe or a person has ended the agent alone, with exit code 0: nobody restarts it."""
+    """The kubelet does not restart an agent that exited with code 0, for example after a failed probe."""
     left = pod(0, exit_code=0, exit_message="Completed, exit code 0")
     plan = planner.plan(world(job(status(), nodes=1), (left,)))
     assert plan.status.attempt == 2
@@ -157,7 +157,7 @@ def test_a_pod_that_only_a_sidecar_keeps_running_is_replaced() -> None:
     assert deletes("tiny-0-0")(plan) and creates(2)(plan), "it holds the node's devices"
 
 
-def test_a_job_that_does_not_run_has_no_speed() -> None:
+def test_throughput_and_eta_are_cleared_when_a_job_stops() -> None:
     before = status(tokens_per_second=900_000, eta_seconds=50)
     runs = planner.plan(world(job(before), PODS, {0: trains(0), 1: trains(1)})).status
     ends = planner.plan(world(job(before, watchdog=False), PODS, {0: ended(0, 1), 1: trains(1)})).status

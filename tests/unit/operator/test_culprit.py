@@ -1,4 +1,4 @@
-"""Who holds the others up, judged from hangs that were recorded (`component/agent/test_hangs.py`) and some that can not be."""
+"""Tests for finding the suspect rank in hangs recorded by the agent's component tests and in synthetic hangs."""
 
 import pytest
 from msgspec.structs import replace
@@ -13,8 +13,8 @@ from ciuic_operator.diagnosis.hang_attribution import (
 from tests.support import ROOT
 from tests.support.recorded_hangs import FOLDER, recorded
 
-NOT_CALLED = "it has not reached all_reduce 26, in which the others wait: "
-NOT_IN = "it is not in the collective that the others wait in: "
+NOT_CALLED = "it has not reached all_reduce 26, where the other ranks are waiting: "
+NOT_IN = "it has not entered the collective that the other ranks are waiting in: "
 
 
 @pytest.mark.parametrize(
@@ -28,18 +28,18 @@ NOT_IN = "it is not in the collective that the others wait in: "
         ("stopped", "its process is stopped by a signal", "its process is stopped by a signal"),
         (
             "another",
-            "it has called broadcast as collective 26, where most have called all_reduce: ",
-            "it is in another collective than most: ",
+            "it called broadcast as collective 26, but most ranks called all_reduce: ",
+            "it is in a different collective than most ranks: ",
         ),
         (
             "missing",
-            "it has called barrier as collective 26, where most have called all_reduce: ",
-            "it is in another collective than most: ",
+            "it called barrier as collective 26, but most ranks called all_reduce: ",
+            "it is in a different collective than most ranks: ",
         ),
         (
             "elsewhere",
-            "it waits in all_reduce 2, and most in all_reduce 26 of another process group: ",
-            "it is in another collective than most: ",
+            "it is waiting in all_reduce 2, but most ranks are in all_reduce 26 of another process group: ",
+            "it is in a different collective than most ranks: ",
         ),
     ],
 )
@@ -62,19 +62,19 @@ def test_recorded_hangs_of_gloo(how: str, by_records: str, by_stacks: str) -> No
         ("input", NOT_CALLED),
         ("loader", NOT_CALLED),
         ("stopped", "its process is stopped by a signal"),
-        ("another", "it has called broadcast as collective 26, where most have called all_reduce: "),
-        ("missing", "it has called barrier as collective 26, where most have called all_reduce: "),
-        ("elsewhere", "it waits in all_reduce 2, and most in all_reduce 27 of another process group: "),
+        ("another", "it called broadcast as collective 26, but most ranks called all_reduce: "),
+        ("missing", "it called barrier as collective 26, but most ranks called all_reduce: "),
+        ("elsewhere", "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group: "),
     ],
 )
 def test_recorded_hangs_of_nccl(how: str, why: str) -> None:
-    """Ranks wait where they want a result: only the records say for whom."""
+    """NCCL calls are asynchronous, so only the flight recorder shows which rank the others wait for."""
     hang = recorded(f"nccl-{how}")
     found = find_suspect(hang.stacks, hang.places)
     assert found is not None and (found.rank, found.explanation[: len(why)]) == (1, why)
 
 
-def test_who_does_not_come_to_the_first_meeting_is_named() -> None:
+def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
     file, function = RENDEZVOUS_FRAME
     assert f"def {function}(" in (ROOT / "trainer_image" / file).read_text()
     stacks = [
@@ -92,7 +92,7 @@ def test_who_does_not_come_to_the_first_meeting_is_named() -> None:
     assert found is not None and (found.rank, found.explanation[: len(NOT_IN)]) == (1, NOT_IN)
 
 
-def test_all_that_is_recorded_is_judged() -> None:
+def test_every_recorded_hang_is_covered() -> None:
     assert len(list(FOLDER.iterdir())) == 18
 
 
@@ -101,12 +101,12 @@ def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, o
 
 
 def rank(number: int, *calls: Collective, at: str = "team/train.py:9 item") -> Stack:
-    """On a GPU a rank waits where it wants a result, and its stack says nothing of collectives."""
+    """Build a rank's stack. By default, it waits for a GPU result in a frame that shows no collective."""
     return Stack(rank=number, process_state="S", frames=(at,), collectives=calls)
 
 
 def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
-    """Calls that are not over; without any it has not answered."""
+    """Build a GPU rank's stack with the given unfinished collectives. Without any, it has no flight recorder data."""
     return rank(number, *(call(one, group="nccl2:0") for one in pending), at=at)
 
 
@@ -143,7 +143,7 @@ def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
                 rank(2, call(7, over=True), call(3, group="gloo:1")),
             ),
             1,
-            "it waits in all_gather 8, and most in all_gather 3 of another process group",
+            "it is waiting in all_gather 8, but most ranks are in all_gather 3 of another process group",
         ),
         (
             (
@@ -163,16 +163,16 @@ def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
         ),
     ],
     ids=[
-        "one has not come",
-        "others are further on",
-        "one waits for it in a group of their own",
-        "in a circle",
+        "one rank is missing",
+        "other ranks are ahead",
+        "a rank waits for it in a subgroup",
+        "deadlock",
         "one against many",
-        "one has not come, and another backend of the group is further on",
+        "one rank is missing and another backend is ahead",
         "two against two",
     ],
 )
-def test_what_torch_recorded(stacks: tuple[Stack, ...], culprit: int | None, why: str) -> None:
+def test_suspect_is_found_from_flight_recorder_data(stacks: tuple[Stack, ...], culprit: int | None, why: str) -> None:
     found = find_suspect(stacks, {})
     assert found is not None and found.rank == culprit and found.explanation.startswith(why)
 
@@ -181,22 +181,22 @@ def test_what_torch_recorded(stacks: tuple[Stack, ...], culprit: int | None, why
     ("story", "stacks", "culprit"),
     [
         (
-            "a link fails, and one answers late",
+            "a link fails and one rank has no records",
             (gpu(0, 26), gpu(1, 26), gpu(2)),
             None,
         ),
         (
-            "one keeps the interpreter's lock, and one answers late",
+            "one rank holds the GIL and another has no records",
             (gpu(0), gpu(1, 26), gpu(2, at="team/native.py:3 solve"), gpu(3, 26)),
             2,
         ),
         (
-            "one wants a result, the others have gone on, and the last is in a call that they have left",
+            "one rank is in a collective that the others have completed",
             (gpu(0, 9, 11, 12), gpu(1, 9, 19, 20), gpu(2, 9, 19, 20), gpu(3, 8, 19, 20)),
             3,
         ),
         (
-            "several are in a call that its root has left",
+            "several ranks are in a collective that its root has completed",
             (gpu(0, 9, 19, 20), gpu(1, 8, 19, 20), gpu(2, 8, 19, 20)),
             None,
         ),
@@ -207,19 +207,21 @@ def test_what_torch_recorded(stacks: tuple[Stack, ...], culprit: int | None, why
         ),
     ],
 )
-def test_calls_are_made_ahead_for_gpus(story: str, stacks: tuple[Stack, ...], culprit: int | None) -> None:
+def test_suspect_is_found_with_asynchronous_gpu_collectives(
+    story: str, stacks: tuple[Stack, ...], culprit: int | None
+) -> None:
     found = find_suspect(stacks, {})
     assert (found.rank if found is not None else None) == culprit, story
 
 
-def test_others_may_wait_on_their_gpus_for_who_reads() -> None:
+def test_storage_wait_is_detected_while_other_ranks_wait_on_gpus() -> None:
     reads = rank(1, call(26, group="nccl2:0"), at=f"{DOWNLOAD_MODULE}:30 wait")
     assert find_ranks_waiting_for_storage([gpu(0, 27), reads, gpu(2, 27)]) == [1]
     assert find_ranks_waiting_for_storage([gpu(0, 27), reads, rank(2, at="team/train.py:3 crunch")]) == []
 
 
-def test_a_call_that_all_have_made_says_nothing() -> None:
-    """It may never be told to be over. What somebody lacks beside it counts, else where they stand."""
+def test_collective_entered_by_all_ranks_is_ignored() -> None:
+    """Its completion may never be recorded, so later collectives or stack traces decide."""
     waits, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 crunch"
     lacks = find_suspect((rank(0, call(2), call(8), at=waits), rank(1, call(2), call(7, over=True), at=waits)), {})
     assert lacks is not None and (lacks.rank, lacks.explanation[:31]) == (1, "it has not reached all_gather 8")
@@ -227,29 +229,29 @@ def test_a_call_that_all_have_made_says_nothing() -> None:
     assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py crunch")
 
 
-def test_who_has_called_less_behind_a_call_that_all_wait_in_is_well() -> None:
-    """On GPUs calls are queued: rank 0 prints the loss and waits for it, the others went on."""
+def test_rank_with_fewer_queued_collectives_is_not_a_suspect() -> None:
+    """Rank 0 synchronizes to print the loss, while the other ranks enqueue more collectives."""
     goes_on = (call(8), call(9, "all_reduce"), call(10))
     stacks = (rank(0, call(7, over=True), call(8)), *(rank(number, *goes_on) for number in (1, 2, 3)))
     assert find_suspect(stacks, {}) is None
 
 
-def test_who_is_missed_because_its_own_group_does_not_end_is_well() -> None:
-    """The network between ranks 0 and 3 is cut: they wait for each other, and the others for them."""
+def test_rank_blocked_in_another_group_is_not_a_suspect() -> None:
+    """Ranks 0 and 3 are partitioned and wait for each other, while the other ranks wait for them."""
     waits = "torch/distributed/distributed_c10d.py:7 all_reduce"
     held = [rank(number, call(4, group="gloo:1"), call(3, over=True), at=waits) for number in (0, 3)]
     others = [rank(number, call(4, group="2", over=True), call(4), at=waits) for number in (1, 2)]
     assert find_suspect((*held, *others), {0: (5, 0), 1: (5, 1), 2: (5, 1), 3: (5, 0)}) is None
 
 
-def test_who_is_in_a_call_that_the_others_have_left_holds_them_up() -> None:
-    """They tell of what they wait in and of the newest calls, not that it is over."""
+def test_rank_in_a_collective_that_others_completed_is_the_suspect() -> None:
+    """The other ranks report only their pending and latest collectives, not the completed one."""
     stuck = rank(0, call(6, over=True), call(7, over=True), call(8))
     found = find_suspect((stuck, *(rank(number, call(9), call(10)) for number in (1, 2, 3))), {})
     assert found is not None and found.rank == 0
 
 
-def test_of_two_in_different_groups_stacks_decide() -> None:
+def test_lagging_rank_is_the_suspect_in_a_two_rank_deadlock() -> None:
     waits = "torch/distributed/distributed_c10d.py:7 all_gather"
     stacks = (
         rank(0, call(8), call(2, group="gloo:1", over=True), at=waits),
@@ -259,7 +261,7 @@ def test_of_two_in_different_groups_stacks_decide() -> None:
     assert behind is not None and (behind.rank, behind.explanation[:20]) == (1, "it is behind the oth")
 
 
-def test_of_two_that_disagree_the_one_behind_is_named() -> None:
+def test_lagging_rank_is_the_suspect_in_a_two_rank_mismatch() -> None:
     waits = "torch/distributed/distributed_c10d.py:{} {}"
     stacks = (
         rank(0, call(8), at=waits.format(1, "all_gather")),
@@ -270,13 +272,13 @@ def test_of_two_that_disagree_the_one_behind_is_named() -> None:
     assert find_suspect(stacks, {}) is None
 
 
-def test_who_can_not_be_read() -> None:
-    """Where the kernel holds a process its memory may be out of reach; what is no Python is nothing against it."""
+def test_unreadable_rank_is_a_suspect_only_if_blocked_in_the_kernel() -> None:
+    """A stack can also be unreadable for harmless reasons, such as a process that is not Python."""
     waits = Stack(rank=0, process_state="S", frames=("torch/distributed/distributed_c10d.py:7 wait",))
     held = find_suspect((waits, Stack(rank=1, process_state="D")), {})
     assert held is not None and (held.rank, held.location) == (1, "kernel")
     assert find_suspect((waits, Stack(rank=1, process_state="S")), {}) is None
 
 
-def test_where_ranks_wait_for_files_is_a_file_of_the_trainer() -> None:
+def test_download_module_exists_in_the_trainer() -> None:
     assert "def wait(" in (ROOT / "trainer_image" / DOWNLOAD_MODULE).read_text()

@@ -1,7 +1,7 @@
-"""Hangs of ranks that make their calls ahead for a GPU, told in short: the guilty one is named, or nobody.
+"""Simulated hangs with asynchronous GPU collectives must be attributed to the faulty rank or to no rank.
 
-All ranks go through the same program of collectives, in which they want a result here and there. One stops before a call, or
-the network of one call fails, with or without others that have left it.
+All ranks run the same random sequence of collectives and synchronization points. Either one rank stops before a collective,
+or the network fails during one, possibly after the other ranks have completed it.
 """
 
 import random
@@ -24,19 +24,19 @@ LAYOUTS: dict[str, dict[str, list[Group]]] = {
     "tensor and data parallel": {"world": [WORLD], "tensor": [(0, 1), (2, 3)], "data": [(0, 2), (1, 3)]},
 }
 RESULT, PRINTED = "result", "printed"
-"""Instead of a group: ranks wait until all that they have called is over; or rank 0 alone does."""
+"""These instructions wait for all enqueued collectives: on every rank, or only on rank 0."""
 OPERATIONS = "all_reduce", "all_gather", "reduce_scatter"
 Call = tuple[str, Group, int]
-"""Axis, ranks, number."""
+"""A collective is identified by its parallelism axis, its ranks and its sequence number."""
 
 
 @dataclass
 class Rank:
     number: int
     at: int = 0
-    """The line of the program."""
+    """The rank is at this line of the simulated program."""
     called: list[tuple[Call, str, int]] = field(default_factory=list)
-    """With operation and line."""
+    """Each enqueued collective is stored with its operation and program line."""
     left: set[Call] = field(default_factory=set)
 
     def first_open(self) -> Call | None:
@@ -67,7 +67,7 @@ class Rank:
 
 
 def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, list[Stack]]:
-    """Who is at fault, and where all stand in the end."""
+    """Simulate a hang and return the faulty rank and the final stacks of all ranks."""
     chance = random.Random(seed)
     lines = [*groups] * 4 + [RESULT, PRINTED]
     program = [(chance.choice(lines), chance.choice(OPERATIONS)) for _ in range(60)]
@@ -96,7 +96,7 @@ def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, li
 @pytest.mark.parametrize(
     ("cause", "mostly"), [("a rank stops", "guilty"), ("the network fails", "nobody"), ("all others have left", None)]
 )
-def test_no_innocent_rank_is_named(layout: str, cause: str, mostly: str | None) -> None:
+def test_healthy_rank_is_never_the_suspect(layout: str, cause: str, mostly: str | None) -> None:
     said: Counter[str] = Counter()
     for seed in range(SEEDS):
         guilty, stacks = hang(seed, LAYOUTS[layout], cause)

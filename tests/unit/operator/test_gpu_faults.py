@@ -1,4 +1,4 @@
-"""What NVIDIA's driver says of a GPU: when it is only told, when ranks are restarted for it, and where their pod goes."""
+"""Tests for when a GPU fault is only reported, when it restarts ranks and when it moves a pod to another node."""
 
 from datetime import timedelta
 from typing import Any
@@ -40,7 +40,7 @@ QUICK = status(
     phase_durations=(PhaseDuration(phase=Phase.STEP, p99_milliseconds=500),),
     phase_durations_hash=hash_timing_fields(job().spec),
 )
-"""Of a job that never stood still for long: 30 s are its limit."""
+"""This job has short steps, so its step timeout is 30 s."""
 FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
 
 
@@ -56,7 +56,7 @@ def decided(*reports: Report, of: Job | None = None, free: tuple[str, ...] = ())
 
 
 def after_stacks(*reports: Report, of: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
-    """What is decided once every agent has kept the stacks that it was asked for."""
+    """Return the plan after every agent has uploaded the requested diagnostics."""
     first = decided(*reports, of=of, free=free)
     assert (first.reason, first.status.attempt) == (Reason.STALLED, 1)
     assert {directive.diagnostics_request_id for directive in first.directives.values()} == {1}
@@ -71,15 +71,15 @@ def told(plan: Plan) -> str:
 
 
 @pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
-def test_after_what_the_catalogue_wants_a_reset_or_a_reboot_for_no_process_can_use_the_gpu(xid: int) -> None:
+def test_xid_that_requires_a_reset_or_reboot_is_fatal(xid: int) -> None:
     report = trains(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
     assert gpu_faults.describe_failed_gpu(report).startswith(
-        "GPU 3 is broken: "
+        "GPU 3 has failed: "
     ) and f"(XID {xid}); " in gpu_faults.describe_failed_gpu(report)
 
 
 @pytest.mark.parametrize("xid", [8, 13, 31, 43, 45, 63, 68, 94])
-def test_after_others_a_new_process_can(xid: int) -> None:
+def test_other_xids_are_not_fatal(xid: int) -> None:
     assert gpu_faults.describe_failed_gpu(trains(1, gpu_faults=(GpuFault(gpu=3, xid=xid),))) == ""
 
 
@@ -89,42 +89,42 @@ def test_after_others_a_new_process_can(xid: int) -> None:
         (
             UNCONTAINED,
             29.0,
-            "GPU 3 is broken: an uncontained memory error (XID 95); reset the GPU (nvidia-smi -r) (pod tiny",
+            "GPU 3 has failed: an uncontained memory error (XID 95); reset the GPU (nvidia-smi -r) (pod tiny",
         ),
-        (GpuFault(gpu=0, recovery=2), 1.0, "GPU 0 is broken: its driver says so; reboot the node"),
+        (GpuFault(gpu=0, recovery=2), 1.0, "GPU 0 has failed: the driver requests recovery; reboot the node"),
         (
             GpuFault(gpu=0, recovery=4),
             29.0,
-            "GPU 0 has lost a part; reset the GPU (nvidia-smi -r) when the job is over",
+            "GPU 0 is degraded; reset the GPU (nvidia-smi -r) after the job finishes",
         ),
         (
             GpuFault(gpu=0, unresponsive=True),
             29.0,
-            "NVIDIA's driver does not answer; reboot the node if that lasts (pod tiny-1-1",
+            "the NVIDIA driver is not responding; reboot the node if this persists (pod tiny-1-1",
         ),
         (ILLEGAL_ACCESS, 29.0, ""),
     ],
 )
-def test_ranks_that_move_are_left_alone(fault: GpuFault, unmoved_seconds: float, words: str) -> None:
+def test_progressing_ranks_are_not_restarted(fault: GpuFault, unmoved_seconds: float, words: str) -> None:
     plan = decided(trains(0), beside(fault, unmoved_seconds))
     assert plan.reason is Reason.TRAINING
     assert told(plan).startswith(words) and bool(told(plan)) == bool(words)
 
 
-def test_a_driver_that_is_busy_at_times_says_nothing_new_of_a_worn_gpu() -> None:
+def test_unresponsive_driver_does_not_change_the_degraded_gpu_warning() -> None:
     worn = GpuFault(gpu=0, recovery=4)
     busy = trains(1, gpu_faults=(worn, GpuFault(gpu=0, unresponsive=True)))
     assert told(decided(trains(0), beside(worn, 1.0))) == told(decided(trains(0), busy))
 
 
-def test_who_stands_still_beside_a_broken_gpu_goes_to_another_node_at_once() -> None:
+def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
     plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0), free=("node2",))
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
     assert [one.node for one in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith("(slot 1, pod tiny-1-1, node node1); its pods go to another node")
 
 
-def test_a_script_that_only_prints_stands_still_when_no_rank_does() -> None:
+def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
     def silent_for(*seconds: float) -> tuple[Report, Report]:
         broken, other = ((RankState(rank=rank, no_output_seconds=since),) for rank, since in enumerate(seconds))
         return trains(0, ranks=broken, gpu_faults=(UNCONTAINED,)), trains(1, ranks=other)
@@ -134,18 +134,18 @@ def test_a_script_that_only_prints_stands_still_when_no_rank_does() -> None:
     assert decided(*silent_for(900.0, 290.0), of=script).reason is Reason.TRAINING
 
 
-def test_a_rank_that_is_done_does_not_stand_still() -> None:
+def test_finished_rank_is_not_stalled() -> None:
     done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, stalled_seconds=60.0)
     assert decided(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
 
 
-def test_without_another_node_the_ranks_are_started_where_they_were() -> None:
+def test_ranks_restart_in_place_if_no_node_is_free() -> None:
     plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0))
     assert (plan.reason, plan.status.excluded_nodes) == (Reason.GPU_FAULT, ())
 
 
-def test_no_rank_is_started_beside_a_broken_gpu() -> None:
-    """Where no node is free the job waits for one, or for the GPU."""
+def test_ranks_do_not_start_on_a_failed_gpu() -> None:
+    """The job waits until another node is free or the GPU is repaired."""
     wants_reset = GpuFault(gpu=3, recovery=1)
     reports = [
         quiet(slot, 2, local_checkpoints=(checkpoint(16),), run=run_state(2) if slot == 0 else None) for slot in (0, 1)
@@ -154,7 +154,7 @@ def test_no_rank_is_started_beside_a_broken_gpu() -> None:
     waits = decided(reports[0], broken, of=job(restarting()))
     assert (waits.reason, waits.status.state, waits.status.ranks_started) == (Reason.GPU_FAULT, State.RESTARTING, False)
     assert waits.message == (
-        "GPU 3 is broken: its driver says so; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1); no other node"
+        "GPU 3 has failed: the driver requests recovery; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1); no other node"
         " is free: the job goes on by itself when the GPU is well, or one is"
     )
     waiting = job(waits.status)
@@ -165,8 +165,8 @@ def test_no_rank_is_started_beside_a_broken_gpu() -> None:
 
 
 @pytest.mark.parametrize(("minutes", "leaves"), [(9, False), (10, True)])
-def test_a_node_that_was_left_in_vain_is_left_again_after_ten_minutes(minutes: int, leaves: bool) -> None:
-    """No node had room for its pod then. The GPU is broken still, and one may be free since."""
+def test_relaxed_node_exclusion_is_retried_after_ten_minutes(minutes: int, leaves: bool) -> None:
+    """The pod was unschedulable earlier, but another node may have become free since."""
     until = timestamp(NOW + timedelta(seconds=EXCLUSION_SECONDS, minutes=-minutes))
     last_choice = ExcludedNode(
         node="node1", reason=ExclusionReason.GPU_FAULT, message="a GPU was broken", until=until, required=False
@@ -177,14 +177,14 @@ def test_a_node_that_was_left_in_vain_is_left_again_after_ten_minutes(minutes: i
 
 
 @pytest.mark.parametrize(("fault", "reason", "slot"), [(UNCONTAINED, "GpuFault", 1), (ILLEGAL_ACCESS, "RankFailed", 0)])
-def test_a_rank_that_failed_elsewhere_did_so_for_the_broken_gpu(fault: GpuFault, reason: str, slot: int) -> None:
+def test_failed_gpu_is_blamed_for_a_rank_failure_in_another_pod(fault: GpuFault, reason: str, slot: int) -> None:
     plan = decided(ended(0, 1, failure=FAILED), beside(fault, 1.0))
     assert plan.status.last_failure is not None
     assert (plan.status.last_failure.reason, plan.status.last_failure.slot) == (reason, slot)
 
 
 @pytest.mark.parametrize("fields", [{"watchdog": False}, {"mode": "Notify"}])
-def test_it_is_said_and_not_acted_on(fields: dict[str, Any]) -> None:
+def test_gpu_fault_is_only_reported_if_restarts_are_disabled(fields: dict[str, Any]) -> None:
     one = job(QUICK, watchdog=fields.get("watchdog", True))
     if "mode" in fields:
         one = replace(one, spec=one.spec.model_copy(update={"watchdog": Watchdog.model_validate(fields)}))

@@ -1,4 +1,4 @@
-"""Which expressions of log rules are followed, and what the shipped ones find."""
+"""Tests for log rule pattern validation and for the built-in log rules."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_invalid_pattern_is_rejected_with_field_and_value(field: str, pattern: s
         r"\pL+ \pL+: .{0,200}failed",
     ],
 )
-def test_what_people_write_is_followed(pattern: str) -> None:
+def test_common_patterns_are_accepted(pattern: str) -> None:
     assert LogRule(name="fine", pattern=pattern).pattern_error is None
 
 
@@ -76,6 +76,6 @@ def test_what_people_write_is_followed(pattern: str) -> None:
         ("step 1700 loss 2.31, 600 s to the timeout", None),
     ],
 )
-def test_lines_that_libraries_print_are_known(line: str, name: str | None) -> None:
+def test_builtin_rules_match_library_errors(line: str, name: str | None) -> None:
     assert [rule.name for rule in BUILTIN_RULES if compile_pattern(rule.pattern)(line)] == ([name] if name else [])
     assert not any(rule.pattern_error for rule in BUILTIN_RULES)

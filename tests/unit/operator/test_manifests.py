@@ -1,6 +1,6 @@
-"""Rank pods against golden files, and what merging may and may not do.
+"""Tests for rank pod manifests and pod template merging.
 
-After a wanted change write the golden files anew: `GOLDEN=write python -m pytest tests/unit/operator/test_manifests.py`.
+To update the golden files, run `GOLDEN=write python -m pytest tests/unit/operator/test_pod_builder.py`.
 """
 
 import json
@@ -59,7 +59,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 def readable(pod: dict[str, Any]) -> dict[str, Any]:
-    """The pod with the agent's configuration unpacked, so that a diff shows what changed."""
+    """Decode the agent configuration in a pod manifest, so that diffs are readable."""
     for container in pod["spec"]["containers"]:
         for entry in container.get("env", ()):
             if entry["name"] == agent_config.ENV:
@@ -77,14 +77,14 @@ def readable(pod: dict[str, Any]) -> dict[str, Any]:
         (None, "1"),
     ],
 )
-def test_a_part_of_a_gpu_is_asked_for_alone(limits: dict[str, Any] | None, gpus: object) -> None:
+def test_fractional_gpu_replaces_the_default_gpu_request(limits: dict[str, Any] | None, gpus: object) -> None:
     containers = [{"name": "trainer", "resources": {"limits": limits}}]
     pod = build_rank_pod(job(accelerator="nvidia", podTemplate={"spec": {"containers": containers}}), 0, 0, PLATFORM)
     assert pod["spec"]["containers"][0]["resources"]["limits"].get("nvidia.com/gpu") == gpus
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_golden(case: str) -> None:
+def test_manifest_matches_golden_file(case: str) -> None:
     pod = readable(build_rank_pod(job(**CASES[case]), 1, 7, PLATFORM))
     text = json.dumps(pod, indent=1, sort_keys=True) + "\n"
     path = GOLDEN / f"{case}.json"
@@ -93,13 +93,13 @@ def test_golden(case: str) -> None:
     assert text == path.read_text()
 
 
-def test_a_spare_differs_in_its_name_and_keeps_apart_from_the_ranks() -> None:
+def test_spare_differs_only_in_metadata_and_anti_affinity() -> None:
     spare, rank = build_rank_pod(job(), SPARE, 7, PLATFORM), build_rank_pod(job(), 1, 7, PLATFORM)
     assert spare["metadata"]["name"] == "tiny-spare-7" and spare["metadata"]["labels"]["ciuic.io/slot"] == "spare"
     (term,) = spare["spec"].pop("affinity")["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     siblings = {"matchLabels": {"ciuic.io/job-uid": UID}}
     assert term["podAffinityTerm"] == {"labelSelector": siblings, "topologyKey": "kubernetes.io/hostname"}
-    assert spare["spec"] == rank["spec"], "it is to be what the lost pod was"
+    assert spare["spec"] == rank["spec"], "a spare must be able to replace any rank pod"
 
 
 def environment(**fields: Any) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def test_secret_backed_variables_are_marked_for_redaction() -> None:
 
 
 @pytest.mark.parametrize(("given", "seconds"), [(None, 30), (1, 30), (600, 300)])
-def test_ranks_have_half_of_what_their_pod_has_to_end(given: int | None, seconds: int) -> None:
+def test_ranks_get_half_of_the_pod_grace_period(given: int | None, seconds: int) -> None:
     env = environment(podTemplate={"spec": {"terminationGracePeriodSeconds": given}})
     assert agent_config.decode(env[agent_config.ENV]["value"]).grace_seconds == seconds
 
@@ -130,7 +130,7 @@ def test_user_env_wins() -> None:
     assert env["CIUIC_NODE_NAME"] == {"name": "CIUIC_NODE_NAME", "value": "mine"}
 
 
-def test_labels_of_the_protocol_win() -> None:
+def test_operator_labels_override_the_template() -> None:
     template = {"metadata": {"labels": {"ciuic.io/slot": "9"}}}
     assert build_rank_pod(job(podTemplate=template), 1, 7, PLATFORM)["metadata"]["labels"]["ciuic.io/slot"] == "1"
 
@@ -141,31 +141,31 @@ def test_memory_tier_is_added_to_the_limit() -> None:
     assert limit == 2 * 1024**3 + memory_tier_bytes(job())
 
 
-def test_memory_tier_that_does_not_hold_two_shards() -> None:
+def test_too_small_memory_tier_is_rejected() -> None:
     assert find_memory_tier_error(job()) is None
     small = job(checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}})
     assert "sizeLimit is 1 MiB" in (find_memory_tier_error(small) or "")
 
 
-def test_copies_for_a_neighbour_have_their_room() -> None:
+def test_memory_tier_includes_peer_replicas() -> None:
     def with_peers(nodes: int, **memory: Any) -> Job:
         return job(nodes=nodes, checkpoint={"path": "s3://ckpt/a", "memory": {"peers": 1, **memory}})
 
     assert 3 * memory_tier_bytes(with_peers(2)) == 5 * memory_tier_bytes(job())
-    assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "there is no neighbour"
+    assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "a single pod has no peer"
     assert find_memory_tier_error(with_peers(2)) is None
     three = with_peers(2, sizeLimit=str(memory_tier_bytes(job())))
     said = find_memory_tier_error(three) or ""
     assert "but 5 shards of each" in said and said.endswith("or set checkpoint.memory.peers to 0")
 
 
-def test_merging_leaves_both_sides_alone() -> None:
+def test_merge_does_not_modify_its_inputs() -> None:
     base, over = {"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]}
     assert merge_template(base, over) == {"a": {"b": 1, "c": 2}, "list": [2]}
     assert (base, over) == ({"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]})
 
 
-def test_a_volume_of_ones_own_takes_the_place_of_ours() -> None:
+def test_user_volume_replaces_the_default_volume() -> None:
     """A volume has one source."""
     claim = {"name": "cache", "persistentVolumeClaim": {"claimName": "fast"}}
     template = {"spec": {"volumes": [claim, {"name": "shm", "emptyDir": {"sizeLimit": "2Gi"}}]}}
@@ -176,7 +176,7 @@ def test_a_volume_of_ones_own_takes_the_place_of_ours() -> None:
     assert volumes["cache"] == claim and volumes["shm"]["emptyDir"] == {"medium": "Memory", "sizeLimit": "2Gi"}
 
 
-def test_on_the_nodes_network_the_operator_is_found_by_name() -> None:
+def test_host_network_uses_cluster_dns() -> None:
     def policy(**spec: Any) -> str | None:
         found: str | None = build_rank_pod(job(podTemplate={"spec": spec}), 0, 0, PLATFORM)["spec"].get("dnsPolicy")
         return found
@@ -199,8 +199,8 @@ def test_a_second_network_needs_no_rdma() -> None:
     assert annotations["k8s.v1.cni.cncf.io/networks"] == "macvlan"
 
 
-def test_what_the_server_has_to_refuse_reaches_it() -> None:
-    """Rather than to raise here, where nobody sees it."""
+def test_malformed_list_items_are_passed_to_the_api_server() -> None:
+    """The API server's error is more useful to users than an exception during merging."""
     mount: dict[str, object] = {"name": "data"}
     volume: dict[str, object] = {"emptyDir": {}}
     template = {"spec": {"volumes": [volume, "x"], "containers": [{"name": "trainer", "volumeMounts": [mount]}]}}
@@ -209,14 +209,14 @@ def test_what_the_server_has_to_refuse_reaches_it() -> None:
     assert pod["spec"]["containers"][0]["volumeMounts"][-1] == mount
 
 
-def test_keys_that_are_left_empty_say_nothing() -> None:
+def test_null_template_values_are_ignored() -> None:
     template = {"spec": {"nodeSelector": None, "containers": [{"name": "trainer", "resources": {"limits": None}}]}}
     assert build_rank_pod(job(podTemplate=template), 0, 0, PLATFORM) == build_rank_pod(
         job(podTemplate={"spec": {"containers": [{"name": "trainer"}]}}), 0, 0, PLATFORM
     )
 
 
-def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
+def test_excluded_nodes_are_added_to_every_selector_term() -> None:
     def terms(**fields: Any) -> list[dict[str, Any]]:
         pod = build_rank_pod(replace(job(**fields), avoid_nodes=("node7", "node9")), 0, 0, PLATFORM)
         required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
@@ -237,7 +237,7 @@ def test_nodes_to_be_avoided_are_so_by_every_alternative() -> None:
     )
 
 
-def test_nodes_with_failures_are_kept_off_and_later_the_last_choice() -> None:
+def test_node_exclusions_become_required_or_preferred_affinity() -> None:
     def affinity(required: bool, **fields: Any) -> dict[str, Any]:
         failed = ExcludedNode(
             reason=ExclusionReason.REPEATED_FAILURES,
@@ -279,7 +279,7 @@ def test_only_the_chart_allows_chaos() -> None:
     assert allowed(replace(PLATFORM, chaos=True)) == ("allowed", True)
 
 
-def test_a_deepspeed_configuration_is_read_by_the_kubelet_alone() -> None:
+def test_deepspeed_config_map_is_mounted() -> None:
     pod = build_rank_pod(
         job(training={"steps": 5, "deepspeedConfigMap": {"name": "mine", "key": "a.json"}}), 0, 0, PLATFORM
     )

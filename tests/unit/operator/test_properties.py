@@ -113,7 +113,7 @@ def process_reports(current: World, edit: Callable[[int, messages.Report], objec
     """Replace each agent's report with `edit(index, report)`, pass it through the wire format, and reconcile."""
     agents = dict(current.agents)
     for index, (pod_uid, agent) in enumerate(agents.items()):
-        with suppress(msgspec.DecodeError):  # The hub closes the connection and keeps the previous report.
+        with suppress(msgspec.DecodeError):  # The server closes the connection and keeps the previous report.
             agents[pod_uid] = replace(agent, report=messages.decode_report(messages.encode(edit(index, agent.report))))
         extract_triggers(agents[pod_uid].report)
     reconcile_repeatedly(replace(current, agents=agents))

@@ -1,4 +1,4 @@
-"""Who is lost when some are silent: a table of who hears whom, for jobs of one to six pods."""
+"""Tests for detecting lost pods and network partitions from heartbeats, in jobs with one to six pods."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -23,7 +23,7 @@ def hears(*pairs: tuple[int, float]) -> tuple[PeerHealth, ...]:
 
 
 def ring_of(nodes: int, silent: dict[int, float], missed: dict[int, float], of: Any = None, **fields: Any) -> World:
-    """`silent`: seconds since the operator heard a slot; `missed`: for how long each living neighbour has asked it in vain."""
+    """Build a ring of pods. The two maps give the seconds since the operator and since peers last reached each slot."""
     pods = tuple(pod(slot) for slot in range(nodes))
     reports = {
         slot: trains(slot, peers=hears(*((other, missed.get(other, 0.0)) for other in get_peer_slots(slot, nodes))))
@@ -50,29 +50,29 @@ THREE = dict.fromkeys((1, 2, 3), 60.0)
 TELLS = replace(job(status()), spec=spec(watchdog={"mode": "Notify"}))
 REPLACES = replace(job(status()), spec=spec(watchdog={"mode": "Notify", "modes": {"lostPod": "Restart"}}))
 CASES = (
-    Case("all are heard", ring_of(3, {}, {})),
-    Case("nobody hears it", ring_of(2, {1: 11.0}, {1: 10.0}), (1,)),
-    Case("not for long enough towards the operator", ring_of(2, {1: 9.0}, {1: 20.0})),
-    Case("not for long enough towards its neighbour", ring_of(2, {1: 60.0}, {1: 9.0})),
-    Case("silent towards the operator alone", ring_of(2, {1: 3600.0}, {})),
-    Case("silent towards its neighbours alone", ring_of(3, {}, {1: 3600.0})),
-    Case("its neighbours never reached it, and the operator does not of late", ring_of(3, {1: 60.0}, {1: 5000.0})),
-    Case("the way to it broke a little earlier", ring_of(3, {1: 60.0}, {1: 100.0}), (1,)),
-    Case("a job of one pod has no neighbours", ring_of(1, {0: 3600.0}, {})),
-    Case("two of three are silent: it is the operator", ring_of(3, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0})),
-    Case("they fall silent one after the other", ring_of(3, {1: 10.2, 2: 9.8}, {1: 60.0, 2: 60.0})),
-    Case("two of four beside each other", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0}), (1, 2)),
-    Case("its other neighbour lives, and has not told yet", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0})),
-    Case("the middle one of three has no living neighbour", ring_of(6, THREE, THREE), (1, 3)),
-    Case("a fresh operator waits", ring_of(2, {1: 11.0}, {1: 11.0}, server_uptime_seconds=14.0)),
-    Case("without watchdog nothing is done", ring_of(2, {1: 60.0}, {1: 60.0}, of=job(status(), watchdog=False))),
-    Case("nor with one that only tells", ring_of(2, {1: 60.0}, {1: 60.0}, of=TELLS)),
-    Case("but where it acts on this alone", ring_of(2, {1: 60.0}, {1: 60.0}, of=REPLACES), (1,)),
+    Case("all pods are reachable", ring_of(3, {}, {})),
+    Case("unreachable for operator and peer", ring_of(2, {1: 11.0}, {1: 10.0}), (1,)),
+    Case("operator timeout not reached", ring_of(2, {1: 9.0}, {1: 20.0})),
+    Case("peer timeout not reached", ring_of(2, {1: 60.0}, {1: 9.0})),
+    Case("unreachable only for the operator", ring_of(2, {1: 3600.0}, {})),
+    Case("unreachable only for peers", ring_of(3, {}, {1: 3600.0})),
+    Case("peers lost contact long before the operator", ring_of(3, {1: 60.0}, {1: 5000.0})),
+    Case("peers lost contact shortly before the operator", ring_of(3, {1: 60.0}, {1: 100.0}), (1,)),
+    Case("single pod has no peers", ring_of(1, {0: 3600.0}, {})),
+    Case("most pods are unreachable", ring_of(3, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0})),
+    Case("most pods disconnect in sequence", ring_of(3, {1: 10.2, 2: 9.8}, {1: 60.0, 2: 60.0})),
+    Case("two adjacent pods of four", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0}), (1, 2)),
+    Case("a live peer has not reported yet", ring_of(4, {1: 60.0, 2: 60.0}, {1: 60.0})),
+    Case("middle pod of three has no live peer", ring_of(6, THREE, THREE), (1, 3)),
+    Case("operator has just started", ring_of(2, {1: 11.0}, {1: 11.0}, server_uptime_seconds=14.0)),
+    Case("watchdog is off", ring_of(2, {1: 60.0}, {1: 60.0}, of=job(status(), watchdog=False))),
+    Case("watchdog only notifies", ring_of(2, {1: 60.0}, {1: 60.0}, of=TELLS)),
+    Case("watchdog restarts only for lost pods", ring_of(2, {1: 60.0}, {1: 60.0}, of=REPLACES), (1,)),
 )  # fmt: skip
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_lost(case: Case) -> None:
+def test_lost_pod_detection(case: Case) -> None:
     assert tuple(one.pod.slot for one in find_lost_pods(case.world)) == case.lost
 
 
@@ -80,57 +80,65 @@ def test_lost(case: Case) -> None:
     ("why", "of", "found"),
     [
         ("all reach each other", ring_of(3, {}, {}), None),
-        ("a question in vain", ring_of(3, {}, {1: 5.0}), None),
-        ("since long before they stood still", ring_of(3, {}, {1: 500.0}), None),
-        ("only of late", ring_of(3, {}, {1: 25.0}), None),
-        ("one is cut off", ring_of(3, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=1)),
-        ("two cannot tell who it is", ring_of(2, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
-        ("nor can all", ring_of(3, {}, {0: 40.0, 1: 40.0, 2: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
-        ("nor two of six", ring_of(6, {}, {1: 40.0, 2: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
-        ("whom the operator does not hear is another matter", ring_of(4, {1: 40.0}, {1: 40.0}), None),
+        ("one missed ping", ring_of(3, {}, {1: 5.0}), None),
+        ("began long before the stall", ring_of(3, {}, {1: 500.0}), None),
+        ("began long after the stall", ring_of(3, {}, {1: 25.0}), None),
+        ("one pod is isolated", ring_of(3, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=1)),
+        ("two pods are symmetric", ring_of(2, {}, {1: 40.0}), Partition(slots=(0, 1), isolated_slot=None)),
+        (
+            "all pods are isolated",
+            ring_of(3, {}, {0: 40.0, 1: 40.0, 2: 40.0}),
+            Partition(slots=(0, 1), isolated_slot=None),
+        ),
+        (
+            "two of six pods are isolated",
+            ring_of(6, {}, {1: 40.0, 2: 40.0}),
+            Partition(slots=(0, 1), isolated_slot=None),
+        ),
+        ("pod is also unreachable for the operator", ring_of(4, {1: 40.0}, {1: 40.0}), None),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_cut_off_from_each_other(why: str, of: World, found: Partition | None) -> None:
+def test_partition_detection(why: str, of: World, found: Partition | None) -> None:
     assert find_partition_for_stall(of, since_seconds=40.0, timeout_seconds=30.0) == found
 
 
-def test_one_neighbour_that_hears_it_is_enough() -> None:
+def test_pod_is_not_lost_if_one_peer_reaches_it() -> None:
     of = ring_of(3, {1: 60.0}, {1: 60.0})
     hearing = trains(2, peers=hears((1, 0.0), (0, 0.0)))
     of = replace(of, agents={**of.agents, "pod-2-2": replace(of.agents["pod-2-2"], report=hearing)})
     assert find_lost_pods(of) == ()
 
 
-def test_a_neighbour_that_does_not_know_where_it_is_does_not_miss_it() -> None:
-    """A new pod, told by an operator that is new as well."""
+def test_peer_without_the_pod_address_cannot_confirm_its_loss() -> None:
+    """This happens to a new pod shortly after an operator restart."""
     of = ring_of(3, {1: 60.0}, {1: 60.0})
     assert find_lost_pods(of)
     unknowing = replace(of.agents["pod-2-2"], report=trains(2))
     assert find_lost_pods(replace(of, agents={**of.agents, "pod-2-2": unknowing})) == ()
 
 
-def test_when_a_whole_network_comes_back_nobody_is_lost() -> None:
-    """Half of the pods have reported again, and have had no answer from the others yet."""
+def test_no_pod_is_lost_while_the_network_recovers() -> None:
+    """Half of the pods have reconnected but have not reached their peers yet."""
     of = ring_of(2, {1: 40.0}, {1: 40.0})
     back = replace(of.agents["pod-0-0"], stable_seconds=9.0)
     assert find_lost_pods(of) and find_lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
 
 
-def test_a_neighbour_that_was_cut_off_itself_does_not_know_yet() -> None:
+def test_recently_reconnected_peer_cannot_confirm_a_loss() -> None:
     of = ring_of(6, {1: 60.0, 2: 60.0}, {1: 60.0, 2: 60.0})
     back = replace(of.agents["pod-0-0"], stable_seconds=9.0)
     assert find_lost_pods(of) and find_lost_pods(replace(of, agents={**of.agents, "pod-0-0": back})) == ()
 
 
-def test_an_operator_that_never_heard_it_believes_its_neighbours() -> None:
+def test_restarted_operator_relies_on_peer_reports() -> None:
     of = ring_of(2, {}, {1: 60.0}, server_uptime_seconds=16.0)
     deaf = replace(of, agents={"pod-0-0": of.agents["pod-0-0"]})
     assert [one.pod.slot for one in find_lost_pods(deaf)] == [1]
 
 
-def test_neighbours_that_missed_it_long_before_the_operator_started_do_not_know() -> None:
-    """Kubernetes tells of a pod that has been gone for so long."""
+def test_peer_outage_from_long_before_operator_startup_is_ignored() -> None:
+    """Kubernetes would already have reported a pod that was lost so long ago."""
     of = ring_of(2, {}, {1: 5000.0}, server_uptime_seconds=16.0)
     assert find_lost_pods(replace(of, agents={"pod-0-0": of.agents["pod-0-0"]})) == ()
 
@@ -141,7 +149,7 @@ def test_a_container_that_waits_for_its_restart_is_not_lost() -> None:
 
 
 def test_a_container_that_has_just_started_is_not_lost() -> None:
-    """Nobody could hear it while Kubernetes waited with its restart."""
+    """The pod was unreachable only because its container was waiting to restart."""
     of = ring_of(2, {1: 60.0}, {1: 60.0})
     for seconds, lost in ((0.5, []), (11.0, [1])):
         since = of.now - timedelta(seconds=seconds)
@@ -149,14 +157,14 @@ def test_a_container_that_has_just_started_is_not_lost() -> None:
         assert [one.pod.slot for one in found] == lost
 
 
-def test_a_pod_that_is_lost_before_ranks_run_is_not_made_anew_on_its_node() -> None:
+def test_pod_lost_before_ranks_start_excludes_its_node() -> None:
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
     of = ring_of(2, {1: 11.0}, {1: 11.0}, of=job(restarting()), free_nodes={"free": nodes["free"]})
     plan = planner.plan(replace(of, nodes=nodes))
     assert plan.reason is Reason.POD_LOST and [one.node for one in plan.status.excluded_nodes] == ["node1"]
 
 
-def test_a_line_that_a_peer_prints_for_a_lost_pod_ends_no_job() -> None:
+def test_log_error_caused_by_a_lost_pod_does_not_fail_the_job() -> None:
     rule = {"name": "nccl", "pattern": "NCCL error", "action": "Fail"}
     line = LogObservation(
         name="nccl", pattern="NCCL error", watched_seconds=900.0, seen_seconds_ago=0.3, first_seconds_ago=0.3
@@ -169,7 +177,7 @@ def test_a_line_that_a_peer_prints_for_a_lost_pod_ends_no_job() -> None:
     assert planner.plan(replace(of, agents=heard)).status.state is State.FAILED
 
 
-def test_the_attempt_ends_then_the_pod_goes_to_another_node() -> None:
+def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
     node = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "spare")}
     of = replace(ring_of(2, {1: 12.0}, {1: 11.0}), nodes=node, free_nodes={"spare": node["spare"]})
     plan = planner.plan(of)
@@ -180,14 +188,14 @@ def test_the_attempt_ends_then_the_pod_goes_to_another_node() -> None:
     )
     assert [one.node for one in plan.status.excluded_nodes] == ["node1"]
     assert plan.status.restarts.disruption == 1 and plan.status.budget is None
-    assert not [one for one in plan.actions if isinstance(one, DeletePod)], "not before the attempt's number is written"
+    assert not [one for one in plan.actions if isinstance(one, DeletePod)], "the attempt must be persisted first"
     after = planner.plan(of.with_status(plan.status))
     (gone,) = [one for one in after.actions if isinstance(one, DeletePod)]
     assert (gone.name, gone.grace_seconds) == ("tiny-1-1", None), "never by force"
 
 
-def test_a_node_whose_other_pods_are_heard_is_not_left() -> None:
-    """Or they would all have to leave it, too."""
+def test_node_with_other_reachable_pods_is_not_excluded() -> None:
+    """Excluding the node would also displace its healthy pods."""
     node = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "spare")}
     of = replace(ring_of(2, {1: 12.0}, {1: 11.0}), nodes=node, free_nodes={"spare": node["spare"]})
     plan = planner.plan(replace(of, pods=(pod(0), pod(1, node="node0"))))
@@ -195,8 +203,8 @@ def test_a_node_whose_other_pods_are_heard_is_not_left() -> None:
 
 
 @pytest.mark.parametrize(("unheard", "looked"), [(5.0, False), (7.0, True)])
-def test_free_nodes_are_looked_for_before_a_pod_can_be_called_lost(unheard: float, looked: bool) -> None:
-    """Or the new pod of the first one that is lost would go where the old one was."""
+def test_free_nodes_are_listed_before_the_heartbeat_timeout(unheard: float, looked: bool) -> None:
+    """Otherwise the first replacement pod could be scheduled on the failed node."""
     assert needs_free_nodes(ring_of(2, {1: unheard}, {1: unheard})) == looked
 
 
@@ -204,10 +212,10 @@ def test_free_nodes_are_looked_for_before_a_pod_can_be_called_lost(unheard: floa
     ("unheard", "missed", "attempt", "reason"),
     [(6.0, 0.0, 2, Reason.RANK_FAILED), (5.2, 2.5, 1, Reason.TRAINING), (7.0, 6.0, 2, Reason.POD_LOST)],
 )
-def test_ranks_that_fail_beside_a_pod_that_fades_are_not_the_cause(
+def test_unreachable_pod_is_blamed_for_failures_of_other_ranks(
     unheard: float, missed: float, attempt: int, reason: Reason
 ) -> None:
-    """Peers of a lost pod fail within seconds: with them less silence is enough than beside ranks that wait."""
+    """Ranks fail within seconds of losing a peer, so a shorter heartbeat timeout applies after a failure."""
     of = ring_of(2, {1: unheard}, {1: missed})
     failed = replace(of.agents["pod-0-0"], report=ended(0, 1, peers=hears((1, missed))))
     fading = of.agents["pod-1-1"]
@@ -222,7 +230,7 @@ def test_ranks_that_fail_beside_a_pod_that_fades_are_not_the_cause(
         assert plan.status.budget is None and plan.status.restarts.disruption == 1
 
 
-def test_neighbours_are_told_of_each_other() -> None:
+def test_directives_include_peer_addresses() -> None:
     listeners = {slot: Listener(address=f"10.0.0.{slot}:1", certificate="aa") for slot in range(3)}
     reports = {slot: quiet(slot, 2, listener=listeners[slot]) for slot in range(3)}
     of = world(job(restarting(), nodes=3), tuple(pod(slot) for slot in range(3)), reports)
@@ -233,7 +241,7 @@ def test_neighbours_are_told_of_each_other() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-def test_pods_from_before_a_job_became_smaller_are_told_to_wait_alone(nodes: int) -> None:
+def test_surplus_pods_after_scale_down_have_no_peers(nodes: int) -> None:
     pods = tuple(pod(slot) for slot in range(5))
     of = world(job(restarting(), nodes=nodes), pods, {slot: quiet(slot, 2) for slot in range(5)})
     told = planner.plan(of).directives
@@ -241,7 +249,7 @@ def test_pods_from_before_a_job_became_smaller_are_told_to_wait_alone(nodes: int
     assert told["pod-4-4"].peers == ()
 
 
-def test_the_ring() -> None:
+def test_peers_are_adjacent_slots_in_a_ring() -> None:
     assert [get_peer_slots(slot, 1) for slot in range(1)] == [()]
     assert [get_peer_slots(slot, 2) for slot in range(2)] == [(1,), (0,)]
     assert [get_peer_slots(slot, 4) for slot in range(4)] == [(1, 3), (2, 0), (3, 1), (0, 2)]
@@ -259,10 +267,10 @@ def test_the_ring() -> None:
         (601.0, 601.0, True, 90.0, True),
     ],
 )
-def test_a_pod_that_the_operator_alone_does_not_hear_is_waited_for(
+def test_pod_unreachable_only_for_the_operator_gets_a_grace_period(
     unheard: float, needed_for: float, committed: bool, uploads_fail_for: float, replaced: bool
 ) -> None:
-    """Since ranks have to start, however long the job has been restarting; and longer where its copies are dear."""
+    """The period starts at the latest failure. It is longer if the pod's snapshots are not backed up in S3."""
     failed_at = timestamp(NOW - timedelta(seconds=needed_for))
     found = status(
         State.RESTARTING,

@@ -1,4 +1,4 @@
-"""A rank that works slower than its peers is told once it has lasted, and nothing is done; told as a story of looks."""
+"""Tests that sustained stragglers are reported but not restarted."""
 
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -15,7 +15,7 @@ from tests.support.builders import NOW, PODS, JobStatus, job, status, trains, wo
 
 
 def working(slot: int, *seconds: float, load: float = 0.5) -> Report:
-    """With one rank for each."""
+    """Build a report with one rank for each given compute time."""
     first = slot * len(seconds)
     ranks = tuple(
         RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=one)
@@ -41,7 +41,7 @@ class Story:
         return next((c.message for c in self.status.conditions if c.type == "SlowRank" and c.status == "True"), "")
 
 
-def test_it_is_told_when_it_has_lasted_and_once() -> None:
+def test_sustained_straggler_is_reported_once() -> None:
     story = Story()
     alike, slow = working(0, 0.10, 0.11), working(1, 0.10, 0.18, load=2.3)
     story.at(0, alike, slow)
@@ -49,8 +49,8 @@ def test_it_is_told_when_it_has_lasted_and_once() -> None:
     assert story.told == ""
     plan = story.at(SUSTAINED_SECONDS, alike, slow)
     assert story.told.startswith(
-        "rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long for its own work as the others, who wait for it;"
-        " its node has 2.3 runnable processes for each CPU; nothing is restarted for it"
+        "rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long to compute as the other ranks and slows down the job;"
+        " its node has 2.3 runnable processes per CPU; nothing is restarted for it"
     )
     assert [action.reason for action in plan.actions if isinstance(action, EmitEvent)] == [Reason.SLOW_RANK]
     assert story.at(SUSTAINED_SECONDS + 60, alike, working(1, 0.10, 0.25)).actions == ()
@@ -59,7 +59,7 @@ def test_it_is_told_when_it_has_lasted_and_once() -> None:
 
 
 @pytest.mark.parametrize(("times", "stays"), [(RECOVERY_RATIO + 0.01, True), (RECOVERY_RATIO - 0.01, False)])
-def test_it_is_over_when_it_is_nearly_as_quick(times: float, stays: bool) -> None:
+def test_straggler_is_cleared_below_the_recovery_ratio(times: float, stays: bool) -> None:
     story = Story()
     for seconds in (0, SUSTAINED_SECONDS):
         story.at(seconds, working(0, 1.0), working(1, DETECTION_RATIO + 0.01))
@@ -67,7 +67,7 @@ def test_it_is_over_when_it_is_nearly_as_quick(times: float, stays: bool) -> Non
     assert bool(story.told) == stays
 
 
-def test_the_figure_of_one_that_lasts_follows_and_is_not_told_again() -> None:
+def test_slowdown_is_updated_without_a_new_event() -> None:
     story, figures = Story(), []
     for seconds, times in enumerate((1.4, 1.4, 1.5, 6.0, 6.3, 2.0)):
         plan = story.at(seconds * SUSTAINED_SECONDS, working(0, 1.0), working(1, times))
@@ -77,8 +77,8 @@ def test_the_figure_of_one_that_lasts_follows_and_is_not_told_again() -> None:
     assert figures == [140, 140, 140, 600, 600, 200]
 
 
-def test_of_two_that_are_throttled_one_is_named() -> None:
-    """Which of them is the slowest changes with each look."""
+def test_straggler_does_not_alternate_between_equally_slow_ranks() -> None:
+    """The slowest rank changes with every report."""
     story, names = Story(), set()
     for seconds in range(0, 300, 10):
         more = 0.02 if seconds // 10 % 2 else 0.0
@@ -87,14 +87,14 @@ def test_of_two_that_are_throttled_one_is_named() -> None:
     assert names == {"", "rank 7 "}
 
 
-def test_a_much_slower_one_is_named_instead() -> None:
+def test_much_slower_rank_replaces_the_straggler() -> None:
     story = Story()
     for seconds in range(0, 300, 10):
         story.at(seconds, working(0, 1.0, 1.0), working(1, 1.4, 1.0 if seconds < 100 else 4.0))
     assert story.told.startswith("rank 3 ")
 
 
-def test_now_one_and_now_another_is_nobody() -> None:
+def test_alternating_slow_ranks_are_not_reported() -> None:
     story = Story()
     for seconds in range(0, 300, 30):
         slow = seconds // 30 % 2
@@ -102,7 +102,7 @@ def test_now_one_and_now_another_is_nobody() -> None:
     assert story.told == ""
 
 
-def test_an_agent_that_is_not_heard_changes_nothing() -> None:
+def test_missing_report_keeps_the_straggler() -> None:
     story = Story()
     for seconds in (0, SUSTAINED_SECONDS):
         story.at(seconds, working(0, 1.0), working(1, 2.0))
@@ -110,7 +110,7 @@ def test_an_agent_that_is_not_heard_changes_nothing() -> None:
     assert story.told
 
 
-def test_scripts_that_do_not_measure_it_have_no_slow_rank() -> None:
+def test_no_straggler_without_compute_times() -> None:
     story = Story()
     for seconds in (0, SUSTAINED_SECONDS):
         story.at(seconds, trains(0), trains(1))

@@ -71,7 +71,7 @@ def test_spec_edit_changes_only_the_observed_generation_of_conditions(state: Sta
 
 
 @pytest.mark.parametrize("suspend", [False, True])
-def test_admitted_condition_follows_the_current_refusal(suspend: bool) -> None:
+def test_spec_valid_condition_follows_the_current_error(suspend: bool) -> None:
     current = JobStatus()
     for problem in ((Reason.MEMORY_TIER_TOO_SMALL, "a"), (Reason.INVALID_SPEC, "b"), (Reason.INVALID_SPEC, "c")):
         current = planner.plan(world(job(current, problems=(problem,), runPolicy={"suspend": suspend}))).status

@@ -233,13 +233,13 @@ CASES: tuple[Case, ...] = (
         "a pod evicted by a taint",
         world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": READY_NODE}),
         Reason.POD_EVICTED,
-        all_of(attempt(2, False, State.RESTARTING), message_contains("was evicted for a taint of its node")),
+        all_of(attempt(2, False, State.RESTARTING), message_contains("was evicted because of a node taint")),
     ),
     Case(
         "a pod evicted from an unready node",
         world(job(status()), (pod(0), TAINTED), {0: trains(0)}, nodes={"node1": replace(READY_NODE, ready=False)}),
         Reason.NODE_LOST,
-        message_contains("is lost with its node"),
+        message_contains("was lost because its node is unavailable"),
     ),
     Case(
         "a failed pod",
