@@ -122,8 +122,8 @@ def test_what_ranks_print_and_what_they_do_not(apply: Apply, deepseek: Command, 
     assert "recurEverySeconds" in status["lastFailure"]["message"]
     shown = " ".join(deepseek("history", "beats", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown
-    kept = deepseek("evidence", "beats", "-n", namespace).stdout
-    assert "2 pods told of 2 ranks: kept in the pods" in kept, kept
+    kept = deepseek("diagnostics", "beats", "-n", namespace).stdout
+    assert "2 ranks from 2 pods: stored in the pods" in kept, kept
 
 
 def _holds(status: dict[str, Any], kind: str) -> bool:

@@ -72,7 +72,7 @@ def test_a_run_that_is_not_there_is_named(uninterrupted: Reference, kubectl: Com
         "apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, f"--checkpoint={STEPS + 1}.a1")
     )
     log = _finished(kubectl, namespace)
-    assert log.splitlines()[-1].startswith(f"error: checkpoint {STEPS + 1}.a1 is not there; the run has {STEPS}.a1, ")
+    assert log.splitlines()[-1].startswith(f"error: checkpoint {STEPS + 1}.a1 does not exist; the run has {STEPS}.a1, ")
 
 
 def _finished(kubectl: Command, namespace: str) -> str:

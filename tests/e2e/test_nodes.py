@@ -63,7 +63,7 @@ def test_a_node_to_be_avoided_is_left_with_the_next_restart(
     before, uids = nodes_of(job), job.uids()
     leaves, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
     told = deepseek("avoid-node", "spread", second_node, "-n", namespace)
-    assert "there until the next restart" in told.stderr
+    assert "on the node until the next restart" in told.stderr
     assert job.uids() == uids, "what is healthy is not restarted for it"
     deepseek("restart", "spread", "-n", namespace)
     job.wait("it runs anew", lambda status: status["attempt"] == 2 and status["state"] == "Running")

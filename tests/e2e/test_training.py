@@ -113,8 +113,8 @@ def test_a_rank_that_stands_still_is_named_and_restarted(
     assert "stopped by a signal" in failure["message"], failure
     assert any("/evidence/a1/slot-00001" in key for key in s3.keys(run_name))
     assert "/evidence/a1/" in failure["diagnosticsURI"]
-    kept = deepseek("evidence", "tiny", "-n", namespace).stdout
-    assert "2 pods told of 2 ranks" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
+    kept = deepseek("diagnostics", "tiny", "-n", namespace).stdout
+    assert "2 ranks from 2 pods" in kept and "rank 1  stopped by a signal" in kept and "rank 0  " in kept, kept
     assert job.uids() == before
     must_be("hung", job.all_events(), lives)
     assert_same(job, uninterrupted.run)

@@ -90,7 +90,7 @@ def test_a_script_that_was_not_forked_can_be_looked_into(
 
 @pytest.mark.parametrize("completed", [-5, 2**63])
 def test_what_is_no_number_of_steps_is_refused(record: Path, completed: int) -> None:
-    with pytest.raises(ValueError, match=f"is told {completed}; give the number of completed steps"):
+    with pytest.raises(ValueError, match=f"received {completed}; pass the number of completed steps"):
         progress.step(completed)
 
 

@@ -143,7 +143,7 @@ class Cluster:
         self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
 
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
-        """Run a command in the trainer container and return its exit code and output. Raises Unreachable on timeout."""
+        """Run a command in the trainer container and return its exit code and output. Raises ApiUnreachableError on timeout."""
         api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() modifies the client it uses
         try:
             channel = stream.stream(

@@ -58,7 +58,7 @@ async def test_ranks_that_end(hub: Hub, new_agent: NewAgent) -> None:
         assert hurt(agent, what).stdout == f"process {pid}\n"
         report = await ended(hub, attempt)
         assert [rank.exit_code for rank in report.ranks] == [code], what
-    await agent.says("ChaosError: asked for by kubectl deepseek chaos")
+    await agent.says("ChaosError: fault injected by kubectl deepseek chaos")
 
 
 def stands_at(pid: int, place: str) -> bool:
@@ -100,9 +100,14 @@ async def test_nothing_is_hurt_that_has_not_been_allowed_or_is_not_there(hub: Hu
     agent = new_agent(command=rank_command("sleep"))
     await started(hub, agent)
     refused = hurt(agent, Chaos.KILL)
-    assert (refused.returncode, refused.stderr) == (1, "the chart that made this pod does not allow chaos\n")
+    assert (refused.returncode, refused.stderr) == (
+        1,
+        "fault injection is disabled in this pod, which was created without the chart value chaos.allowed\n",
+    )
     other = new_agent(incarnation=1, command=rank_command("sleep"), chaos=True)
-    assert hurt(other, Chaos.KILL).stderr == "rank 0 can not be hurt: no attempt has been started here\n"
+    assert (
+        hurt(other, Chaos.KILL).stderr == "cannot inject a fault into rank 0: no attempt has been started in this pod\n"
+    )
     assert len(agent.ranks()) == 1
 
 
@@ -110,9 +115,9 @@ async def test_a_rank_that_the_agent_has_not_forked(hub: Hub, new_agent: NewAgen
     agent = new_agent(command=("sleep", "60"), chaos=True)
     await started(hub, agent)
     assert hurt(agent, Chaos.LOOP).stderr == (
-        "rank 0 can not be hurt: loop needs a rank that the agent forks; kill, segfault, stop need none\n"
+        "cannot inject a fault into rank 0: loop needs a rank that the agent forks; only kill, segfault, stop work with any rank\n"
     )
     (pid,) = agent.ranks()
     assert hurt(agent, Chaos.KILL).stdout == f"process {pid}\n"
     assert [rank.exit_code for rank in (await ended(hub, 1)).ranks] == [-9]
-    assert hurt(agent, Chaos.KILL).stderr == "rank 0 can not be hurt: it does not run here\n"
+    assert hurt(agent, Chaos.KILL).stderr == "cannot inject a fault into rank 0: it is not running in this pod\n"

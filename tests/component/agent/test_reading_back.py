@@ -103,11 +103,11 @@ def test_damage_is_found_by_another_world_size_too(s3: Gateway, large: Checkpoin
 
 def test_what_is_no_shard_has_no_parts(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    with pytest.raises(DamagedCheckpointError, match="is no shard"):
+    with pytest.raises(DamagedCheckpointError, match="is not a valid shard"):
         read(new_run(s3, world_size=3), checkpoint, 0)
 
 
 def test_shards_of_another_contract_are_not_read(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
-    with pytest.raises(DamagedCheckpointError, match="does not fit this job"):
+    with pytest.raises(DamagedCheckpointError, match="is incompatible with this job"):
         new_run(s3, contract="other").read_shard(checkpoint, 0)

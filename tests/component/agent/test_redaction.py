@@ -19,7 +19,7 @@ from ciuic_trainer.ipc import messages
 assert not any(name.startswith("{REDACT_ENV_PREFIX}") for name in os.environ)
 token = os.environ["TOKEN"]
 socket = pathlib.Path(os.environ["CIUIC_SCRATCH_PATH"], "messages.sock")
-messages.Sender(socket).send(messages.Record(0, "Login", "denied for " + token))
+messages.Sender(socket).send(messages.RankWarning(0, "Login", "denied for " + token))
 print("." * {QUOTED_CHARACTERS - 8} + token)
 error = "RuntimeError: https://bob:HIDDEN-password@hub.example " + os.environ["AWS_SECRET_ACCESS_KEY"]
 sys.exit(error.ljust({LINE_CHARACTERS - 8}, ".") + token)

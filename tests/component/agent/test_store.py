@@ -84,7 +84,7 @@ def test_the_probe_leaves_nothing(s3: Gateway, run: CheckpointRepository) -> Non
 
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_a_path_that_is_written_and_not_listed_is_refused(s3: Gateway, credentials: None, prefix: str) -> None:
-    with pytest.raises(StoreRejectedError, match=r"does not list what is written below .* without empty parts"):
+    with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
         CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
 
@@ -160,10 +160,10 @@ def test_keys_are_taken_as_they_are_now(
         ("secret", StoreState.REFUSED, "AWS_SECRET_ACCESS_KEY"),
         ("none", StoreState.REFUSED, "checkpoint.secretName"),
         ("bucket", StoreState.REFUSED, "does not exist: create it"),
-        ("name", StoreState.REFUSED, "no place for checkpoints"),
-        ("endpoint", StoreState.REFUSED, "can not be used"),
-        ("down", StoreState.UNREACHABLE, "does not answer"),
-        ("silent", StoreState.UNREACHABLE, "does not answer"),
+        ("name", StoreState.REFUSED, "not a valid checkpoint location"),
+        ("endpoint", StoreState.REFUSED, "cannot be used"),
+        ("down", StoreState.UNREACHABLE, "is unreachable"),
+        ("silent", StoreState.UNREACHABLE, "is unreachable"),
     ],
 )
 def test_what_is_wrong_with_the_store_is_said(
@@ -250,13 +250,18 @@ def test_nothing_is_sent_that_other_stores_do_not_know(credentials: None, monkey
 @pytest.mark.parametrize(
     ("status", "code", "message", "sentence"),
     [
-        (403, "AccessDenied", "no s3:DeleteObject", "denies this to the credentials (no s3:DeleteObject)"),
+        (403, "AccessDenied", "no s3:DeleteObject", "denied access (no s3:DeleteObject)"),
         (403, "InvalidAccessKeyId", "", "correct the keys AWS_ACCESS_KEY_ID"),
-        (403, "QuotaExceeded", "", "is full (QuotaExceeded): make room"),
-        (507, "XMinioStorageFull", "", "is full (XMinioStorageFull): make room"),
+        (403, "QuotaExceeded", "", "is full (QuotaExceeded): free up space"),
+        (507, "XMinioStorageFull", "", "is full (XMinioStorageFull): free up space"),
         (403, "SecondLevelDomainForbidden", "", "set checkpoint.s3.pathStyle to false"),
-        (403, "InvalidObjectState", "", "is archived: bring it back"),
-        (501, "NotImplemented", "If-None-Match", "mostly conditional writes (If-None-Match): take another store"),
+        (403, "InvalidObjectState", "", "is archived: restore it"),
+        (
+            501,
+            "NotImplemented",
+            "If-None-Match",
+            "probably conditional writes (If-None-Match): use another object store",
+        ),
     ],
 )
 def test_refusals_say_what_to_do(
@@ -286,7 +291,7 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
 
     broken = HTTPResponse(Altered(b"x"), preload_content=False)
     store = answering(monkeypatch, lambda request: AWSResponse(request.url, 200, {"ETag": "e"}, broken))
-    with pytest.raises(StoreUnreachableError, match="broke off"):
+    with pytest.raises(StoreUnreachableError, match="was interrupted"):
         store.get("a")
 
 

@@ -25,7 +25,7 @@ def silent(port: int) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("trouble", "said"),
-    [(overloaded, "503 SlowDown"), pytest.param(silent, "does not answer", marks=pytest.mark.soak)],
+    [(overloaded, "503 SlowDown"), pytest.param(silent, "is unreachable", marks=pytest.mark.soak)],
 )
 async def test_training_goes_on_without_a_store(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, trouble: object, said: str

@@ -27,7 +27,7 @@ async def list_pods(_: web.Request) -> web.Response:
 
 
 async def test_concurrent_exec_returns_the_output_of_each_pod(monkeypatch: pytest.MonkeyPatch) -> None:
-    for limit in ("CALL_SECONDS", "ALL_SECONDS"):
+    for limit in ("CALL_SECONDS", "EXEC_TIMEOUT_SECONDS"):
         monkeypatch.setattr(f"ciuic_cli.client.kube.{limit}", GUARD_SECONDS)
     app, port = web.Application(), free_ports(1)[0]
     app.router.add_get("/api/v1/namespaces/x/pods/{pod}/exec", run_in_pod)

@@ -69,15 +69,15 @@ def test_checkpoint_without_alignment_padding(tmp_path: Path) -> None:
         (lambda model, _: model.update(param_shapes=None), "was saved without ZeRO; only stages 1, 2 and 3"),
         (
             lambda _, optimizer: optimizer.update(base_optimizer_state={"state": {}}),
-            "has nothing of its optimizer; only an Adam that has made a step",
+            "has no entries; only an Adam optimizer that has taken a step",
         ),
         (
             lambda _, optimizer: optimizer["base_optimizer_state"]["state"][0].pop("exp_avg_sq"),
-            "has exp_avg of its optimizer; only an Adam",
+            "has exp_avg; only an Adam",
         ),
         (
             lambda _, optimizer: optimizer.update(fp32_flat_groups=[torch.empty(0)]),
-            "has 0 of rank 0's 3 parameters of group 0; what was offloaded to NVMe is not in it",
+            "has 0 of rank 0's 3 parameters elements in group 0; state that was offloaded to NVMe cannot be imported",
         ),
     ],
     ids=["no ZeRO", "no step", "no Adam", "NVMe"],
@@ -90,7 +90,7 @@ def test_missing_state_is_reported(tmp_path: Path, change: Callable[..., object]
 def test_files_of_two_runs_are_not_mixed(tmp_path: Path) -> None:
     saved = write_checkpoint(tmp_path)
     (saved / f"bf16_{OPTIMIZER.format(1)}").touch()
-    with pytest.raises(ExportError, match="are of two runs"):
+    with pytest.raises(ExportError, match="come from different runs"):
         DeepSpeedCheckpoint(saved).read_tensors(0)
 
 
@@ -98,5 +98,5 @@ def test_truncated_file_is_reported(tmp_path: Path) -> None:
     saved = write_checkpoint(tmp_path)
     truncated = saved / OPTIMIZER.format(0)
     truncated.write_bytes(truncated.read_bytes()[:100])
-    with pytest.raises(ExportError, match=f"{truncated.name} can not be read"):
+    with pytest.raises(ExportError, match=f"{truncated.name} cannot be read"):
         DeepSpeedCheckpoint(saved).read_tensors(0)

@@ -120,9 +120,9 @@ def test_training_resumes_from_an_imported_checkpoint(
         options = ("--endpoint", s3.endpoint, "--region", "us-east-1", "--path-style")
         arguments = (str(saved), str(file), f"s3://{s3.bucket}/{RUN}", *options)
         file.write_text(json.dumps({"spec": {"training": fields | {"sequenceLength": "auto"}}}))
-        assert "write it as a number" in call(context, run_import, s3.environment(), arguments)
+        assert "set it to a number" in call(context, run_import, s3.environment(), arguments)
         file.write_text(json.dumps({"spec": {"training": fields | {"data": {"path": "s3://bucket/tokens"}}}}))
-        assert "s3://bucket/tokens; give --data" in call(context, run_import, s3.environment(), arguments)
+        assert "s3://bucket/tokens; pass --data" in call(context, run_import, s3.environment(), arguments)
         file.write_text(json.dumps({"spec": {"training": fields}}))
         assert call(context, run_import, s3.environment(), arguments) is None
         assert "has checkpoints already" in call(context, run_import, s3.environment(), arguments)

@@ -39,7 +39,7 @@ def test_unloadable_state_is_rejected(context: ForkServerContext) -> None:
     number, array = call(context, collect_validation_errors)
     assert not number
     assert array.startswith("the state_dict of SimpleNamespace has a numpy")
-    assert array.endswith("give it numbers, strings, lists, dicts and tensors alone")
+    assert array.endswith("use only numbers, strings, lists, dicts and tensors")
 
 
 def measure_moment_bytes() -> tuple[int, int]:

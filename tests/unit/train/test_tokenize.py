@@ -111,13 +111,13 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "error_text"),
     [
-        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text'; name the one that holds"),
-        ("a.jsonl", '{"text": 7}', "a.jsonl line 1: 'text' is no text but int"),
-        ("a.jsonl", "{", "a.jsonl line 1 is no JSON: "),
+        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text'; specify the text field"),
+        ("a.jsonl", '{"text": 7}', "a.jsonl line 1: 'text' must be a string, not int"),
+        ("a.jsonl", "{", "a.jsonl line 1 is not valid JSON: "),
         ("a.json", '[{"text": "x"}]', "a.json is one JSON array; write each of its objects on a line of its own"),
-        ("a.txt", "one line", "the held-out part is empty: there are fewer documents than --held-out-every = 4"),
-        ("a.txt", b"\xff\xfe", "a.txt is no UTF-8 text; convert it first"),
-        ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1: 'text' holds half a character"),
+        ("a.txt", "one line", "the held-out split is empty: there are fewer documents than --held-out-every = 4"),
+        ("a.txt", b"\xff\xfe", "a.txt is not UTF-8 text; convert it first"),
+        ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1: 'text' contains invalid Unicode"),
         ("nowhere.txt", None, "nowhere.txt cannot be read: No such file or directory"),
     ],
 )
@@ -134,7 +134,9 @@ def test_tokenizer_without_the_end_token_is_rejected(tmp_path: Path) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     tokenize([text], tmp_path / "first", OPTIONS)
     options = replace(OPTIONS, tokenizer=tmp_path / "first" / TOKENIZER, end_token="</s>")
-    with pytest.raises(ConfigurationError, match="has no token '</s>'; name with --end-token"):
+    with pytest.raises(
+        ConfigurationError, match="has no token '</s>'; specify its end-of-document token with --end-token"
+    ):
         tokenize([text], tmp_path / "out", options)
 
 

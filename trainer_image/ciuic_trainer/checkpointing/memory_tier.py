@@ -290,7 +290,7 @@ class MemoryTier:
         )
 
     def pin(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, SnapshotHeader]:
-        """Protect a snapshot from being overwritten, without verifying it. Raises NotHeld if it is not in memory."""
+        """Protect a snapshot from being overwritten, without verifying it. Raises SnapshotNotFoundError if it is not in memory."""
         for path in self._find_buffers(checkpoint):
             try:
                 buffer = PinnedBuffer(path, fcntl.LOCK_SH)
@@ -308,7 +308,7 @@ class MemoryTier:
     ) -> Iterator[tuple[SnapshotHeader, Iterator[bytes]]]:
         """Open a checkpoint without blocking its writer, and yield its header and an iterator over its payload.
 
-        The iterator ends early if the buffer is overwritten. Raises NotHeld if the checkpoint is not in memory.
+        The iterator ends early if the buffer is overwritten. Raises SnapshotNotFoundError if the checkpoint is not in memory.
         """
         for path in self._paths:
             try:
@@ -325,7 +325,7 @@ class MemoryTier:
     def open_verified(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
         """Verify a snapshot and return its pinned buffer, which the caller must close, and its payload.
 
-        Raises NotHeld if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
+        Raises SnapshotNotFoundError if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
         """
         pinned, header = self.pin(checkpoint)
         payload = pinned.payload()

@@ -64,7 +64,7 @@ class CheckpointRepository:
     # --- Ownership ---
 
     def probe(self, nonce: str) -> None:
-        """Check that the bucket supports reads, listings, conditional writes and deletes. Raises Refused or Unreachable."""
+        """Check that the bucket supports reads, listings, conditional writes and deletes. Raises StoreRejectedError or StoreUnreachableError."""
         key = self._key(f".probe-{nonce}")
         etag = self._store.put(key, b"probe", new=True)
         try:
@@ -155,7 +155,7 @@ class CheckpointRepository:
         return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
 
     def get_manifest(self, checkpoint: CheckpointId) -> Manifest:
-        """Read the manifest of a checkpoint. Raises Damaged, Missing, or Refused if its version is unsupported."""
+        """Read the manifest of a checkpoint. Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported."""
         data, _ = self._store.get(self._key("manifests", f"{checkpoint}.json"))
         try:
             return read_manifest(data, checkpoint)
@@ -163,7 +163,7 @@ class CheckpointRepository:
             raise StoreRejectedError(str(error)) from error
 
     def check_present(self, manifest: Manifest) -> None:
-        """Raise Damaged if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
+        """Raise DamagedCheckpointError if the S3 listing shows that a shard of the manifest is missing or has the wrong size."""
         listed = {
             entry.key: entry.size_bytes for entry in self._store.list(self._key("steps", f"{manifest.checkpoint}/"))
         }
@@ -213,7 +213,7 @@ class CheckpointRepository:
                     raise
 
     def put_attempt(self, attempt: Attempt) -> None:
-        """Write an attempt's record once. Raises Exists if a different record has the same attempt number."""
+        """Write an attempt's record once. Raises WriteConflictError if a different record has the same attempt number."""
         if attempt in self._recorded:
             return
         key = self._key("attempts", f"{attempt.attempt}.json")
@@ -333,7 +333,7 @@ class CheckpointRepository:
     ) -> ShardStream:
         """Stream the shard for a rank of this job, resharding the checkpoint if it was written at another world size.
 
-        Raises Damaged or Missing, either immediately or while the stream is read.
+        Raises DamagedCheckpointError or ObjectNotFoundError, either immediately or while the stream is read.
         """
         manifest = self.get_manifest(checkpoint)
         if mismatch := describe_key_difference(manifest.compatibility_key, self._compatibility_key):

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 class ShardStream(NamedTuple):
     size_bytes: int
     chunks: Generator[memoryview, None, None]
-    """Yields the shard's verified bytes in order. Raises Damaged, Missing, Unreachable or Abandoned."""
+    """Yields the shard's verified bytes in order. Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError."""
 
 
 class _Block(NamedTuple):
@@ -58,7 +58,7 @@ class ShardReader:
         return ShardStream(shard.total_bytes, self._assemble(shard.header, reshard_plan.pieces, headers, cached_blocks))
 
     def read_header(self, rank: int) -> ShardHeader:
-        """Read only the header of a rank's shard. Raises Damaged or Missing."""
+        """Read only the header of a rank's shard. Raises DamagedCheckpointError or ObjectNotFoundError."""
         headers, _ = self._read_headers([rank])
         return headers[rank]
 

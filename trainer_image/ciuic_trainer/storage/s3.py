@@ -170,7 +170,7 @@ class Store:
     # --- Small objects ---
 
     def get(self, key: str) -> tuple[bytes, str]:
-        """Return the content and ETag of an object. Raises Missing if it does not exist."""
+        """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
         response = self._call("get_object", Key=key)
         return self._read(response, key), str(
             response.get("ETag", "")
@@ -179,7 +179,7 @@ class Store:
     def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
         """Write an object and return its ETag.
 
-        Raises Exists if `new` is true and the object exists, or if `etag` is given and does not match the stored object.
+        Raises WriteConflictError if `new` is true and the object exists, or if `etag` is given and does not match the stored object.
         """
         condition = {}
         if new:
@@ -249,7 +249,7 @@ class Store:
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
 
-        Raises Abandoned when the data is no longer needed.
+        Raises TransferCanceledError when the data is no longer needed.
         """
         remaining = iter(parts)
         pending: deque[Future[bytes]] = deque()
