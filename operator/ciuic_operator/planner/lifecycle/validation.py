@@ -12,7 +12,7 @@ from ciuic_operator.core.status import set_condition, transition_condition, upda
 from ciuic_operator.pods.builder import find_memory_tier_error
 
 MISSING_PATH_MESSAGE = (
-    "spec.checkpoint.path is required so that training can resume after a restart. Set it to an S3 URL, for example"
+    "spec.checkpoint.path is missing and training needs it to survive a restart; for example, use"
     " s3://my-bucket/deepseek-ckpts"
 )
 """The operator checks for a missing checkpoint path itself, because the chart's admission policy may not be installed."""

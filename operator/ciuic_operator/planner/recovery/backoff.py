@@ -160,7 +160,8 @@ def _start_backoff(world: World, fault: Fault) -> RestartBackoff | None:
     if is_correlated(world, fault) and (earlier_failures or fault.reason in INFERRED_REASONS):
         explanation = "the job failed again after a correlated failure in its namespace"
         if _many_jobs_fail(world):
-            explanation = f"{world.namespace_health.failing} of {world.namespace_health.jobs} jobs in the namespace failed within a minute"
+            counts = world.namespace_health
+            explanation = f"{counts.failing} of {counts.jobs} jobs in the namespace failed within a minute"
         return _make_backoff(
             world, min(seconds, _remaining_backoff_seconds(world)), explanation, BackoffCause.MULTIPLE_JOBS
         )

@@ -137,7 +137,7 @@ def handle_hang(world: World) -> Plan | None:
         return _report_stall(world, status, message)
     if fault is None and suspect is None and stall.seconds < UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds:
         hang_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
-        message = f"{summary} The stack traces show no suspect rank. The stall will be treated as a hang after {int(hang_seconds)} s."
+        message = f"{summary} Stack traces show no suspect rank. The stall will be treated as a hang after {int(hang_seconds)} s."
         return _report_stall(world, status, message)
     fault = fault or _make_hang_fault(world, summary, suspect)
     if not job.watchdog:

@@ -276,7 +276,7 @@ CASES: tuple[Case, ...] = (
         "the checkpoint path is missing",
         world(job(checkpoint={"run": "team/tiny"})),
         Reason.INVALID_SPEC,
-        all_of(no_action, message_contains("checkpoint.path is required", "s3://")),
+        all_of(no_action, message_contains("checkpoint.path is missing", "s3://")),
     ),
     Case(
         "a memory tier that does not fit",
