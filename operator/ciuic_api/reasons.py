@@ -83,8 +83,8 @@ class Reason(enum.StrEnum):
         " writes.",
     )
     RUN_OWNED = "RunOwned", "Another active job is using the same run. Choose another checkpoint.run."
-    RUN_OWNED_BY_OTHER_CLUSTER = (
-        "RunOwnedByOtherCluster",
+    RUN_OWNERSHIP_CONFLICT = (
+        "RunOwnershipConflict",
         "The run belongs to a job in another namespace or cluster. To take it over after that job is deleted, set"
         " the annotation ciuic.io/take-over-run to its UID.",
     )

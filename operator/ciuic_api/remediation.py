@@ -45,7 +45,7 @@ REMEDIATIONS: dict[Reason, Remediation] = {
     Reason.WAITING_FOR_CHECKPOINT: Remediation(_ALL_LOGS),
     Reason.STORE_REFUSED: Remediation(_ALL_LOGS, "correct the Secret or the bucket's policy"),
     Reason.RUN_OWNED: Remediation("kubectl get dsj --all-namespaces"),
-    Reason.RUN_OWNED_BY_OTHER_CLUSTER: Remediation("kubectl {n}annotate dsj {job} {takeover}=UID"),
+    Reason.RUN_OWNERSHIP_CONFLICT: Remediation("kubectl {n}annotate dsj {job} {takeover}=UID"),
     Reason.RUN_HAS_CHECKPOINTS: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
     Reason.CHECKPOINT_INCOMPATIBLE: Remediation(_RECREATE, "choose another spec.checkpoint.run"),
     Reason.MEMORY_TIER_TOO_SMALL: Remediation(_RECREATE, "raise or remove spec.checkpoint.memory.sizeLimit"),

@@ -100,7 +100,7 @@ CHINESE = Locale(
         Reason.WAITING_FOR_CHECKPOINT: "Pod 超过一分钟仍未获取到检查点分片，训练无法开始",
         Reason.STORE_REFUSED: "检查点存储拒绝请求，请检查凭证、存储桶以及是否支持条件写入",
         Reason.RUN_OWNED: "另一个运行中的任务正在使用同一个 run，请更换 checkpoint.run",
-        Reason.RUN_OWNED_BY_OTHER_CLUSTER: "run 属于其他命名空间或集群中的任务；"
+        Reason.RUN_OWNERSHIP_CONFLICT: "run 属于其他命名空间或集群中的任务；"
         "删除该任务后，将其 UID 写入注解 ciuic.io/take-over-run 即可接管",
         Reason.RUN_HAS_CHECKPOINTS: "resume 为 Never，而 run 已有检查点，请更换 checkpoint.run",
         Reason.CHECKPOINT_INCOMPATIBLE: "已有检查点与当前的模型、数据集或随机种子不兼容，请更换 checkpoint.run",

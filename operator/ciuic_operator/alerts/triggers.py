@@ -33,7 +33,7 @@ NEEDS_INTERVENTION = frozenset(
         Reason.WAITING_FOR_CHECKPOINT,
         Reason.STORE_REFUSED,
         Reason.RUN_OWNED,
-        Reason.RUN_OWNED_BY_OTHER_CLUSTER,
+        Reason.RUN_OWNERSHIP_CONFLICT,
     }
 )
 """A job that is waiting for one of these reasons usually stays blocked until a user intervenes."""

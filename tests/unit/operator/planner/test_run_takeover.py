@@ -12,9 +12,9 @@ from tests.support.builders import CLUSTER, PODS, JobStatus, job, quiet, run_sta
     ("namespace", "annotation", "owner_exists", "refusal"),
     [
         ("team", "", False, None),
-        ("other-team", "", False, Reason.RUN_OWNED_BY_OTHER_CLUSTER),
-        ("other-team", "", True, Reason.RUN_OWNED_BY_OTHER_CLUSTER),
-        ("other-team", "wrong-uid", False, Reason.RUN_OWNED_BY_OTHER_CLUSTER),
+        ("other-team", "", False, Reason.RUN_OWNERSHIP_CONFLICT),
+        ("other-team", "", True, Reason.RUN_OWNERSHIP_CONFLICT),
+        ("other-team", "wrong-uid", False, Reason.RUN_OWNERSHIP_CONFLICT),
         ("other-team", "owner-uid", True, Reason.RUN_OWNED),
         ("other-team", "owner-uid", False, None),
     ],

@@ -251,7 +251,7 @@ CASES: tuple[Case, ...] = (
             PODS,
             {0: quiet(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="cluster-2"))), 1: quiet(1, 0)},
         ),
-        Reason.RUN_OWNED_BY_OTHER_CLUSTER,
+        Reason.RUN_OWNERSHIP_CONFLICT,
         message_contains("ciuic.io/take-over-run: far"),
     ),
     Case(
