@@ -61,7 +61,7 @@ def test_a_script_that_tells_no_step_never_stands_still(record: Path) -> None:
         (rank,) = read_rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
         return rank.phase, rank.stalled_seconds > 59.0, rank.no_output_seconds > 59.0
 
-    running: Any = SimpleNamespace(exit_code=None, printed_at=time.monotonic())
+    running: Any = SimpleNamespace(exit_code=None, last_output_at=time.monotonic())
     with progress.phase("checkpoint"):
         assert told() == ("checkpoint", True, False)
     assert told() == ("script", False, True)

@@ -1,4 +1,4 @@
-"""A real S3 server, a hub and agents as processes, for the agent's component tests."""
+"""Fixtures for the agent's component tests: a real S3 server, a fake operator and agent processes."""
 
 import logging
 import threading
@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage import s3 as store
 from tests.support.builders import agent_config
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import JOB_UID, RANK_SCRIPT, AgentProcess
@@ -28,7 +27,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
-    monkeypatch.setattr(store, "READ_SECONDS", GUARD_SECONDS)  # it may stand still for a while where much else runs
+    monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", GUARD_SECONDS)  # the server can stall under load
     gateway = Gateway(tmp_path / "s3")
     gateway.start()
     yield gateway
@@ -61,13 +60,13 @@ NewAgent = Callable[..., AgentProcess]
 
 @pytest.fixture
 def prefork() -> bool:
-    """Whether ranks are forked; a module that tests both overrides it."""
+    """Return whether ranks are forked. Modules that test forking override this fixture."""
     return False
 
 
 @pytest.fixture
 def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
-    """Starts agents; what a test does not say of their configuration is that of a job of one pod with one rank."""
+    """Provide a factory for agent processes. By default, the job has one pod with one rank."""
     made: list[AgentProcess] = []
 
     def make(

@@ -1,4 +1,4 @@
-"""What is brought about on purpose is what it is called: real ranks, hurt from beside them in the same pod."""
+"""Tests that each injected fault has the intended effect on real rank processes."""
 
 import os
 import subprocess
@@ -35,7 +35,7 @@ def prefork() -> bool:
 
 
 def hurt(agent: AgentProcess, what: Chaos, rank: int = 0) -> subprocess.CompletedProcess[str]:
-    """As `kubectl exec` runs it: with the container's environment."""
+    """Run the fault injection command with the container's environment, as `kubectl exec` would."""
     environment = {
         "PATH": os.environ["PATH"],
         "PYTHONPATH": os.pathsep.join(sys.path),
@@ -47,10 +47,10 @@ def hurt(agent: AgentProcess, what: Chaos, rank: int = 0) -> subprocess.Complete
 
 
 async def ended(hub: Hub, attempt: int) -> Report:
-    return await hub.told(0, "its ranks ended", lambda r: r.attempt == attempt and exited(r))
+    return await hub.told(0, "the ranks exit", lambda r: r.attempt == attempt and exited(r))
 
 
-async def test_ranks_that_end(hub: Hub, new_agent: NewAgent) -> None:
+async def test_crash_faults_give_the_expected_exit_code(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (what, code) in enumerate(ENDS.items(), start=1):
         await started(hub, agent, attempt)
@@ -65,18 +65,18 @@ def stands_at(pid: int, place: str) -> bool:
     return place in str(stacks.read_stacks(pid))
 
 
-async def test_ranks_that_stand_still(hub: Hub, new_agent: NewAgent) -> None:
+async def test_hang_faults_stall_in_the_expected_function(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (what, place) in enumerate(STANDS.items(), start=1):
         running = await started(hub, agent, attempt)
         assert hurt(agent, what).returncode == 0
         (pid,) = agent.ranks()
-        await eventually("it is obeyed", partial(stands_at, pid, place))
+        await eventually("the fault takes effect", partial(stands_at, pid, place))
         found = await evidence(hub, running, attempt)
         assert [innermost(stack) for stack in found.stacks] == [place]
 
 
-async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent) -> None:
+async def test_mismatched_collective_is_attributed_to_its_rank(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=(sys.executable, str(SCRIPT), "well", "gloo"), ranks_per_node=3, chaos=True)
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous))
@@ -84,11 +84,11 @@ async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent
     assert hurt(agent, Chaos.COLLECTIVE, rank=1).returncode == 0
 
     def stand_still(newest: Report) -> bool:
-        """In three reports: a machine that pauses for a second makes them all stand still in one."""
+        """Require three reports without progress, because a brief system pause looks like a stall in one."""
         steps = {tuple(state.step for state in report.ranks) for report in hub.reports[0][-3:]}
         return len(steps) == 1 and all(state.stalled_seconds > 1.0 for state in newest.ranks)
 
-    running = await hub.told(0, "none moves", stand_still)
+    running = await hub.told(0, "all ranks stall", stand_still)
     found = await evidence(hub, running)
     verdict = hang_attribution.find_suspect(
         found.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
@@ -96,7 +96,7 @@ async def test_a_collective_that_nobody_else_is_in(hub: Hub, new_agent: NewAgent
     assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
 
 
-async def test_nothing_is_hurt_that_has_not_been_allowed_or_is_not_there(hub: Hub, new_agent: NewAgent) -> None:
+async def test_injection_requires_permission_and_a_running_rank(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     await started(hub, agent)
     refused = hurt(agent, Chaos.KILL)
@@ -111,7 +111,7 @@ async def test_nothing_is_hurt_that_has_not_been_allowed_or_is_not_there(hub: Hu
     assert len(agent.ranks()) == 1
 
 
-async def test_a_rank_that_the_agent_has_not_forked(hub: Hub, new_agent: NewAgent) -> None:
+async def test_exec_started_rank_supports_only_signal_faults(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sleep", "60"), chaos=True)
     await started(hub, agent)
     assert hurt(agent, Chaos.LOOP).stderr == (

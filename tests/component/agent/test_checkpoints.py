@@ -1,4 +1,4 @@
-"""Crashes around a checkpoint, with two real agents and the planner's own choice of what comes next."""
+"""Tests of crashes around a checkpoint, with real agents and the planner's checkpoint selection."""
 
 import os
 import signal
@@ -25,7 +25,7 @@ SLOTS = (0, 1)
 
 @dataclass
 class Job:
-    """Slots of one rank each: what an operator would know of them, and the files that steer their ranks."""
+    """A job with one rank per slot, for which the test acts as the operator and controls the ranks through files."""
 
     hub: Hub
     new_agent: NewAgent
@@ -40,7 +40,7 @@ class Job:
         return self.folder / f"until-{slot}"
 
     def pods(self, first_incarnation: int = 0) -> None:
-        """New ones, with empty memory."""
+        """Start a new agent with an empty memory tier for each slot."""
         self.agents = tuple(self.another(first_incarnation + slot, slot) for slot in self.slots)
 
     def another(self, incarnation: int, slot: int = 0) -> AgentProcess:
@@ -49,13 +49,13 @@ class Job:
             incarnation,
             command=rank_command("train", self.control(slot)),
             nodes=len(self.slots),
-            training={},  # checkpoints belong to the trainer, whose part the command plays
+            training={},  # enables checkpoints; the command stands in for the built-in trainer
             **store,
             **self.settings,
         )
 
     def until(self, *steps: int) -> None:
-        """The step at which the rank of each slot waits."""
+        """Set the step at which the rank of each slot stops and waits."""
         for slot, step in enumerate(steps):
             draft = self.control(slot).with_suffix(".new")
             draft.write_text(str(step))
@@ -65,7 +65,7 @@ class Job:
         return await self.hub.told(self.agents[slot].incarnation, f"slot {slot}: {what}", condition)
 
     async def steps(self, *steps: int) -> None:
-        """Each rank has completed its step, and a copy of it is in memory."""
+        """Let each rank train to its step, and wait until it has a snapshot of that step."""
         self.until(*steps)
         for slot, step in enumerate(steps):
             await self.told(
@@ -73,11 +73,11 @@ class Job:
             )
 
     def beside(self, attempt: int, slot: int) -> dict[str, Any]:
-        """What else the directives of an attempt say."""
+        """Return additional fields for the directives of an attempt."""
         return {}
 
     async def quiet(self, attempt: int) -> Selection:
-        """Ranks of the attempt before are gone; what the planner makes of what the agents say then."""
+        """Stop the previous attempt, and return the checkpoint that the planner selects from the agents' reports."""
         parent = self.lineage[-1].attempt if self.lineage else None
 
         def has_seen(run: RunState) -> bool:
@@ -85,7 +85,7 @@ class Job:
 
         def ready(report: Report, slot: int) -> bool:
             looked = self.s3 is None or slot != 0 or (report.run is not None and has_seen(report.run))
-            checked = report.preflight is not None  # and with it the copies in memory, as the planner demands
+            checked = report.preflight is not None  # this implies that the snapshots have been verified
             return report.attempt == attempt and report.state is AgentState.QUIESCED and checked and looked
 
         reports = {}
@@ -93,12 +93,12 @@ class Job:
             said = quiet(attempt, slot, parent=parent, lineage=self.lineage, **self.beside(attempt, slot))
             await self.hub.say(agent.incarnation, said)
         for slot in self.slots:
-            reports[slot] = await self.told(slot, f"quiet at {attempt}", lambda r, s=slot: ready(r, s))
+            reports[slot] = await self.told(slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s))
         status = JobStatus(attempt=attempt, parent=parent, lineage=tuple(_written(link) for link in self.lineage))
         return select_checkpoint(status, reports, len(self.slots), has_store=self.s3 is not None)
 
     async def go(self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("memory", "memory")) -> None:
-        """Ranks start, and say at which step; one that was given something else than it asked for ends with an error."""
+        """Start the ranks and wait until they log their starting step. A rank fails if it receives the wrong shard."""
         parent = self.lineage[-1].attempt if self.lineage else None
         self.lineage = (*self.lineage, attempt_link(attempt, parent, restore))
         first = self.hub.newest(self.agents[0].incarnation)
@@ -114,11 +114,11 @@ class Job:
         )
 
     async def crash(self) -> None:
-        """SIGKILL for every rank."""
+        """Send SIGKILL to every rank and wait for the exits to be reported."""
         for slot, agent in enumerate(self.agents):
             for pid in agent.ranks():
                 os.kill(pid, signal.SIGKILL)
-            await self.told(slot, "the end of the rank", lambda r: r.state is AgentState.EXITED)
+            await self.told(slot, "the rank exits", lambda r: r.state is AgentState.EXITED)
 
 
 def _written(link: Attempt) -> LineageLink:
@@ -126,8 +126,8 @@ def _written(link: Attempt) -> LineageLink:
     return LineageLink(attempt=link.attempt, parent=link.parent, restored=restored)
 
 
-async def test_two_crashes_around_one_step(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """Step 16 of attempt 2 in one memory, step 16 of attempt 3 in the other: together they are no checkpoint."""
+async def test_shards_of_different_attempts_are_not_combined(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    """One pod has step 16 from attempt 2 and the other from attempt 3, which does not make a checkpoint."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.pods()
     assert (await job.quiet(2)).verdict == Verdict.START
@@ -152,8 +152,8 @@ async def test_two_crashes_around_one_step(hub: Hub, new_agent: NewAgent, tmp_pa
     assert all(agent.in_memory(slot)[0] == CheckpointId(17, 4) for slot, agent in enumerate(job.agents))
 
 
-async def test_what_is_in_memory_is_told_before_it_is_read(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """A pod that seemed to hold nothing would be let go."""
+async def test_snapshots_are_reported_during_verification(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    """The operator could delete a pod that appears to hold no snapshots."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.pods()
     await job.quiet(1)
@@ -165,10 +165,10 @@ async def test_what_is_in_memory_is_told_before_it_is_read(hub: Hub, new_agent: 
     assert held and all(CheckpointId(3, 1) in one for one in held)
 
 
-async def test_a_pod_that_ends_after_a_crash_saves_its_part(
+async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
 ) -> None:
-    """It has nothing to upload by itself, and waits a moment to be asked."""
+    """The agent has no pending upload, but waits briefly for the operator to request one."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"memory_every_steps": 1, "checkpoint_every_steps": 100})
     job.pods()
     await job.quiet(1)
@@ -179,18 +179,20 @@ async def test_a_pod_that_ends_after_a_crash_saves_its_part(
     drained = job.agents[1]
     assert drained.process is not None
     drained.process.terminate()
-    await job.told(1, "its end", lambda r: r.terminating)
+    await job.told(1, "the pod is terminating", lambda r: r.terminating)
     for slot, agent in enumerate(job.agents):
         await hub.say(agent.incarnation, quiet(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1)))
     await eventually("step 3 is committed", lambda: "manifests/3.a1.json" in s3.objects())
-    assert await eventually("it has ended", lambda: drained.process is not None and drained.process.poll() is not None)
+    assert await eventually(
+        "the agent exits", lambda: drained.process is not None and drained.process.poll() is not None
+    )
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-async def test_a_crash_between_the_shards_and_the_manifest(
+async def test_shards_without_a_manifest_are_not_restored(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, shards: int
 ) -> None:
-    """Shards without a manifest are nothing: the checkpoint before them is used, from S3, as all memory is gone too."""
+    """The previous checkpoint is restored from S3, because all snapshots are lost too."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.pods()
     assert (await job.quiet(1)).verdict == Verdict.START
@@ -216,12 +218,12 @@ async def test_a_crash_between_the_shards_and_the_manifest(
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.go(2, choice.checkpoint, tiers=("s3", "s3"))
     job.until(4, 4)
-    await eventually("step 4 is committed anew", lambda: "manifests/4.a2.json" in s3.objects())
+    await eventually("step 4 is committed again", lambda: "manifests/4.a2.json" in s3.objects())
     assert "manifests/4.a1.json" not in s3.objects()
 
 
 async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
-    """Here slot 0, whose agent looks up what the run holds. It is ready for the attempt before it has the slot."""
+    """The spare replaces slot 0, which must also scan the run. It adopts the attempt before it gets the slot."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
     job.pods()
     await job.quiet(1)
@@ -232,14 +234,14 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgen
     first, spare = job.agents[0], job.another(7)
     waits = quiet(1, SPARE, claim=False)
     await hub.say(7, waits)
-    await hub.told(7, "its checks passed", lambda r: r.attempt == 1 and r.preflight is not None)
+    await hub.told(7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None)
     first.kill()
     await hub.say(7, quiet(2, SPARE, claim=False))
-    ready = await hub.told(7, "attempt 2 is quiet", lambda r: r.attempt == 2 and r.preflight is not None)
+    ready = await hub.told(7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None)
     assert ready.run is None and ready.local_checkpoints == ()
     job.agents = (spare, *job.agents[1:])
     choice = await job.quiet(2)
-    await hub.say(7, waits)  # late, from before it had the slot
+    await hub.say(7, waits)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.go(2, choice.checkpoint, tiers=("s3", "s3"))
     await spare.says("this pod is a spare and is waiting for a slot\n")
@@ -247,5 +249,5 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgen
 
 
 def uploaded(s3: Gateway) -> list[int]:
-    """Ranks whose shard of checkpoint 4.a1 is in the store, record and all."""
+    """Return the ranks whose shard and shard record for checkpoint 4.a1 are in S3."""
     return [rank for rank in SLOTS if f"steps/4.a1/rank-{rank:05d}.json" in s3.objects()]

@@ -1,4 +1,4 @@
-"""A commit is there or not, and a run has one owner, on a real S3 server."""
+"""Tests of atomic checkpoint commits and exclusive run ownership on a real S3 server."""
 
 import threading
 
@@ -13,7 +13,7 @@ from tests.support.processes.runs import FIRST, file, look, new_run, owner, put,
 from tests.support.processes.s3_server import Gateway
 
 
-def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoint_is_visible_only_after_commit(s3: Gateway, run: CheckpointRepository) -> None:
     old = save(run, 10, FIRST)
     new = CheckpointId(20, 1)
     put(run, new, 0)
@@ -22,10 +22,10 @@ def test_a_checkpoint_exists_with_its_manifest_only(s3: Gateway, run: Checkpoint
     assert look(s3, run).manifests == (old,)  # as after a crash between the last shard and the manifest
     assert run.commit(new, (FIRST,)) == []
     assert look(s3, run).manifests == (new, old)
-    assert run.commit(new, (FIRST,)) == []  # once more, as after an answer that was lost
+    assert run.commit(new, (FIRST,)) == []  # a retry, as after a lost response
 
 
-def test_a_shard_whose_record_is_missing_is_not_there(s3: Gateway, run: CheckpointRepository) -> None:
+def test_shard_without_a_record_counts_as_missing(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = CheckpointId(10, 1)
     put(run, checkpoint, 0)
     put(run, checkpoint, 1)
@@ -33,7 +33,7 @@ def test_a_shard_whose_record_is_missing_is_not_there(s3: Gateway, run: Checkpoi
     assert run.commit(checkpoint, (FIRST,)) == [1]
 
 
-def test_two_attempts_of_one_number_do_not_both_commit(s3: Gateway, run: CheckpointRepository) -> None:
+def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, attempt_link(1))
     other = new_run(s3)
     checkpoint = CheckpointId(20, 1)
@@ -44,14 +44,14 @@ def test_two_attempts_of_one_number_do_not_both_commit(s3: Gateway, run: Checkpo
     assert look(s3, run).manifests == (CheckpointId(10, 1),)
 
 
-def test_another_manifest_of_the_same_name_stays(s3: Gateway, run: CheckpointRepository) -> None:
+def test_existing_manifest_is_not_overwritten(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(WriteConflictError):
         new_run(s3, contract="another").commit(checkpoint, (FIRST,))
 
 
-def test_links_that_committed_nothing_are_recorded_too(s3: Gateway, run: CheckpointRepository) -> None:
-    """Attempt 2 ended before its first checkpoint: without its record nobody knew that 3 descends from 1."""
+def test_ancestors_without_checkpoints_are_recorded(s3: Gateway, run: CheckpointRepository) -> None:
+    """Attempt 2 has no checkpoint, but only its record shows that attempt 3 descends from attempt 1."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
     newest = save(run, 20, third, lineage=(FIRST, second))
@@ -61,8 +61,8 @@ def test_links_that_committed_nothing_are_recorded_too(s3: Gateway, run: Checkpo
     assert newest.attempt == 3
 
 
-def test_an_ancestor_may_be_told_of_in_short(s3: Gateway, run: CheckpointRepository) -> None:
-    """Where there were many attempts since the last commit, the operator joins the oldest links."""
+def test_commit_accepts_a_compacted_lineage(s3: Gateway, run: CheckpointRepository) -> None:
+    """The operator merges the oldest lineage links if many attempts have run since the last commit."""
     base = save(run, 10, FIRST)
     second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
     save(run, 20, third, lineage=(FIRST, second))
@@ -70,22 +70,20 @@ def test_an_ancestor_may_be_told_of_in_short(s3: Gateway, run: CheckpointReposit
     assert save(new_run(s3), 30, fourth, lineage=(FIRST, joined)) == CheckpointId(30, 4)
 
 
-def test_a_claim_is_won_once(run: CheckpointRepository) -> None:
+def test_claim_requires_a_current_attempt_or_a_takeover(run: CheckpointRepository) -> None:
     assert run.claim(owner(1), "") is None
     assert run.claim(owner(1), "") is None
     assert run.claim(owner(3), "") is None
-    assert run.claim(owner(2), "") == owner(3)  # an attempt that was left comes late
+    assert run.claim(owner(2), "") == owner(3)  # a delayed claim by a superseded attempt
     assert run.claim(owner(4, "other"), "") == owner(3)
     assert run.claim(owner(4, "other"), "somebody") == owner(3)
-    assert run.claim(owner(4, "other"), "mine") is None  # told that the former owner is dead
+    assert run.claim(owner(4, "other"), "mine") is None  # an explicit takeover from the previous owner
     assert run.read_owner()[0] == owner(4, "other")
     assert run.claim(owner(9), "") == owner(4, "other")
 
 
-def test_a_claim_that_met_another_write_is_neither_won_nor_lost(
-    run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """S3 says 409 then, and has written nothing: it is tried again."""
+def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> None:
+    """S3 returns 409 for concurrent writes and stores nothing."""
 
     def put(store: Store, key: str, data: bytes, **_: object) -> str:
         raise WriteConflictError(key)
@@ -101,7 +99,7 @@ def test_a_claim_that_met_another_write_is_neither_won_nor_lost(
 
 
 @pytest.mark.parametrize("before", [None, "dead"])
-def test_of_many_claims_at_once_one_is_won(s3: Gateway, run: CheckpointRepository, before: str | None) -> None:
+def test_exactly_one_concurrent_claim_succeeds(s3: Gateway, run: CheckpointRepository, before: str | None) -> None:
     if before is not None:
         run.claim(owner(1, before), "")
     stores = [new_run(s3) for _ in range(6)]

@@ -1,4 +1,4 @@
-"""A pod that is lost, and what the next one kept of it: real agents, and the planner's own choice."""
+"""Tests of snapshot replication and of restoring a lost pod from its peer."""
 
 import re
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from ciuic_api.wire.messages import Directive, Listener, Peer, Report
 from ciuic_operator.planner.checkpoints.selection import Verdict, select_tier
 from ciuic_trainer.agent.peers import tls
 from ciuic_trainer.agent.peers.client import read_shard
-from ciuic_trainer.agent.peers.heartbeat import PeerMonitor as Listening
+from ciuic_trainer.agent.peers.heartbeat import PeerMonitor
 from ciuic_trainer.agent.peers.replicator import Replicator
 from ciuic_trainer.agent.ranks.launch import Launcher
 from ciuic_trainer.storage.s3 import StoreUnreachableError
@@ -27,7 +27,7 @@ from tests.support.waiting import eventually
 
 @dataclass
 class Neighbours(Job):
-    """Each keeps the newest checkpoint of the one before it."""
+    """A job in which each pod replicates the newest snapshot of the previous slot."""
 
     def beside(self, attempt: int, slot: int) -> dict[str, Any]:
         neighbours = []
@@ -43,7 +43,7 @@ class Neighbours(Job):
             await self.told(slot, "a listener", lambda r: r.listener)
 
     async def replace(self, slot: int, incarnation: int) -> None:
-        """The pod is gone with its memory, and another one comes."""
+        """Kill the pod in a slot and start a replacement with an empty memory tier."""
         self.agents[slot].kill()
         new = self.another(incarnation, slot)
         self.agents = tuple(new if one == slot else agent for one, agent in enumerate(self.agents))
@@ -54,7 +54,7 @@ def keeps(step: int) -> Any:
     return lambda report: step in {checkpoint.step for checkpoint in report.replica_checkpoints}
 
 
-async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has(
+async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
 ) -> None:
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
@@ -68,7 +68,7 @@ async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has
     s3.stop()
     await job.steps(8, 8)
     for slot in SLOTS:
-        await job.told(slot, "a copy of the neighbour's step 8", keeps(8))
+        await job.told(slot, "a replica of step 8", keeps(8))
 
     job.agents[1].kill()
     s3.start()
@@ -80,17 +80,17 @@ async def test_a_lost_pod_goes_on_from_its_neighbour_at_a_newer_step_than_s3_has
     tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
     assert tiers == ["memory", "peer"]
     await job.go(2, choice.checkpoint, tiers)
-    await job.agents[1].says("checkpoint 8.a1 came from the neighbour's memory")
-    await eventually("the lost pod's part is uploaded by the new one", lambda: "manifests/8.a1.json" in s3.objects())
+    await job.agents[1].says("fetched checkpoint 8.a1 from the peer's memory")
+    await eventually("the replacement uploads the lost pod's shard", lambda: "manifests/8.a1.json" in s3.objects())
     await job.steps(9, 9)
     for slot in SLOTS:
-        await job.told(slot, "copies of step 9", keeps(9))
+        await job.told(slot, "a replica of step 9", keeps(9))
 
 
-async def test_three_slots_restore_from_three_places(
+async def test_slots_restore_from_memory_s3_and_peer(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
 ) -> None:
-    """Slot 0 lives and keeps the copy of slot 2. That of slot 1 went with slot 2."""
+    """Slot 0 survives and holds the replica of slot 2. The replica of slot 1 is lost with slot 2."""
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
     job = Neighbours(hub, new_agent, tmp_path, s3, slots=(0, 1, 2), settings=settings)
     job.pods()
@@ -99,7 +99,7 @@ async def test_three_slots_restore_from_three_places(
     await job.go(1, None, [""] * 3)
     job.until(4, 4, 4)
     await eventually("step 4 is committed", lambda: "manifests/4.a1.json" in s3.objects())
-    await job.told(0, "a copy of step 4 of slot 2", keeps(4))
+    await job.told(0, "a replica of step 4 of slot 2", keeps(4))
 
     job.agents[2].kill()
     await job.replace(1, incarnation=4)
@@ -111,44 +111,44 @@ async def test_three_slots_restore_from_three_places(
     assert tiers == ["memory", "s3", "peer"]
     await job.go(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:
-        await agent.says("checkpoint 4.a1 came from ")
-    came = [re.findall(r"checkpoint 4.a1 came from (.*)", agent.log) for agent in job.agents]
-    assert came == [[], ["S3"], ["the neighbour's memory"]]
+        await agent.says("fetched checkpoint 4.a1 from ")
+    came = [re.findall(r"fetched checkpoint 4.a1 from (.*)", agent.log) for agent in job.agents]
+    assert came == [[], ["S3"], ["the peer's memory"]]
 
 
-async def test_nobody_of_another_attempt_gets_a_shard(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_shard_request_requires_the_current_token(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     job = Neighbours(hub, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
     job.pods()
     await job.here()
     await job.quiet(3)
     await job.go(3, None)
     await job.steps(1, 1)
-    report: Report = await job.told(0, "a copy of the neighbour's step 1", keeps(1))
+    report: Report = await job.told(0, "a replica of step 1", keeps(1))
     assert report.listener is not None
     asked = (CheckpointId(1, 3), lambda: True, 1)
     (size_bytes, chunks), _ = read_shard(report.listener, "token of 3", *asked)
     assert sum(len(chunk) for chunk in chunks) == size_bytes > 0
     for token in ("token of 2", ""):
-        with pytest.raises(StoreUnreachableError, match="not of this attempt"):
+        with pytest.raises(StoreUnreachableError, match="rejected the token of this attempt"):
             read_shard(report.listener, token, *asked)
 
 
 async def offered(
     keeper: Replicator, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Again and again, as neighbours do: while one copy is made no other is begun."""
+    """Offer a snapshot until its replication succeeds or fails. Offers are ignored during a transfer."""
 
     def over() -> bool:
         keeper.handle_offer(0, listener, msgspec.json.encode((checkpoint,)))
         return checkpoint in keeper.list_replicas() or any(
-            f"{checkpoint} is not copied" in line for line in caplog.messages
+            f"cannot replicate the peer's checkpoint {checkpoint}" in line for line in caplog.messages
         )
 
-    await eventually(f"{checkpoint} is copied, or is not to be had", over)
+    await eventually(f"the replication of {checkpoint} ends", over)
 
 
-async def neighbours(tmp_path: Path) -> tuple[list[Launcher], Replicator, Listening]:
-    """Of two pods with two ranks each: the one that keeps copies, and how the other is reached."""
+async def neighbours(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerMonitor]:
+    """Set up two pods with two ranks each. Returns their launchers, the replica holder and the source's server."""
     config = agent_config(nodes=2, ranks_per_node=2, memory_peers=1)
     launches = [Launcher(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
     giver, keeper = (Replicator(config, launch) for launch in launches)
@@ -156,13 +156,15 @@ async def neighbours(tmp_path: Path) -> tuple[list[Launcher], Replicator, Listen
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
         copies.apply_directive(directive)
         copies.begin_attempt(directive)
-    listening = Listening(tls.create_identity(), "127.0.0.1", giver)
+    listening = PeerMonitor(tls.create_identity(), "127.0.0.1", giver)
     await listening.start()
     return launches, keeper, listening
 
 
-async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Of some checkpoints only the first of two shards can be had: the other was written over before it was read."""
+async def test_complete_replica_is_retained_until_the_next_is_complete(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """For steps 2 and 3 only one shard is available, as if the other had been overwritten."""
     launches, keeper, listening = await neighbours(tmp_path)
     assert isinstance(listening.listener, Listener)
     for step, ranks in ((1, (0, 1)), (2, (0,)), (3, (0,))):
@@ -176,10 +178,10 @@ async def test_a_whole_copy_stays_until_the_next_one_is_whole(tmp_path: Path, ca
     await listening.stop()
 
 
-async def test_shards_that_are_uploaded_may_lack_their_manifest(
+async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A pod that goes on from the copies uploads them once more, and slot 0 commits: else nobody would."""
+    """The manifest may be missing, so a pod that restores from the replicas must upload and commit them again."""
     launches, keeper, listening = await neighbours(tmp_path)
     assert isinstance(listening.listener, Listener)
     checkpoint, shard = CheckpointId(9, 1), memoryview(bytes(100))

@@ -1,4 +1,4 @@
-"""What the agent keeps of ranks that stand still or end: real processes, each stuck in another way."""
+"""Tests of the diagnostics that the agent collects from real stalled or failed rank processes."""
 
 import dataclasses
 import json
@@ -19,8 +19,7 @@ from ciuic_api.wire.messages import Diagnostics, Report, Stack
 from ciuic_cli.commands.diagnostics import build_read_command, parse_diagnostics
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from ciuic_trainer.agent.diagnostics import stacks
-from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, inspect_ranks
-from ciuic_trainer.agent.diagnostics.collect import _read_cpu_seconds as cpu_seconds
+from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
 from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
 from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
@@ -39,7 +38,7 @@ def prefork() -> bool:
 async def evidence(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
     await hub.say(0, go(running.attempt, running.rendezvous, diagnostics_request_id=number))
     report = await hub.told(
-        0, "the evidence", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
+        0, "the diagnostics", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
     )
     assert report.diagnostics is not None
     return report.diagnostics
@@ -58,37 +57,39 @@ def innermost(stack: Stack) -> str:
         ("input", "Path.open", "S", False),
     ],
 )
-async def test_where_a_rank_stands(
+async def test_stack_shows_where_a_rank_is_stalled(
     hub: Hub, new_agent: NewAgent, tmp_path: Path, how: str, function: str, state: str, busy: bool
 ) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     agent = new_agent(command=rank_command("stand-still", how, pipe))
     running = await started(hub, agent)
-    await eventually("it stands still", lambda: "stands still" in agent.log)
+    await eventually("the rank stalls", lambda: "stands still" in agent.log)
     (stack,) = (await evidence(hub, running)).stacks
     assert (stack.rank, innermost(stack), stack.process_state) == (0, function, state)
-    assert busy or stack.cpu_share <= 0.05, "one that waits takes none"
-    assert len(agent.ranks()) == 1, "asking costs no life"
+    assert busy or stack.cpu_share <= 0.05, "a blocked rank uses no CPU"
+    assert len(agent.ranks()) == 1, "the rank survives the inspection"
 
 
-async def test_a_stopped_rank(hub: Hub, new_agent: NewAgent) -> None:
+async def test_stack_of_a_stopped_rank_is_readable(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     running = await started(hub, agent)
-    await eventually("it sleeps", lambda: "sleeps" in agent.log)
+    await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     os.kill(agent.ranks()[0], signal.SIGSTOP)
     (stack,) = (await evidence(hub, running)).stacks
     assert (stack.process_state, innermost(stack)) == ("T", "forever")
 
 
-async def test_a_stopped_rank_behind_a_shell(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """Who tells how far the rank is is looked at, and not what was started."""
+async def test_rank_is_inspected_instead_of_its_wrapper_shell(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    """The process that writes the progress record is the one to inspect."""
     agent = new_agent(command=("sh", "-c", f"{shlex.join(rank_command('train', tmp_path / 'until'))}; exit $?"))
     await started(hub, agent)
-    running = await hub.told(0, "it trains", lambda report: bool(report.ranks) and report.ranks[0].phase == "step")
+    running = await hub.told(
+        0, "the rank is training", lambda report: bool(report.ranks) and report.ranks[0].phase == "step"
+    )
     os.kill(agent.ranks()[-1], signal.SIGSTOP)
     (stack,) = (await evidence(hub, running)).stacks
-    # It looks for a file again and again, and may be stopped there.
+    # The rank polls a file, so `train` may not be the innermost frame.
     assert stack.process_state == "T" and "train" in [frame.rpartition(" ")[2] for frame in stack.frames]
 
 
@@ -102,18 +103,18 @@ while True:
 """
 
 
-def test_a_busy_process_lives_on() -> None:
-    """A handler within it that walks its frames meets them half made: it died after a few hundred dumps."""
+def test_busy_process_survives_repeated_stack_dumps() -> None:
+    """An in-process signal handler could crash on partially constructed frames."""
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout is not None and busy.stdout.readline() == b"calls\n"
             found = [stacks.read_stacks(busy.pid) for _ in range(100)]
-            assert cpu_seconds(busy.pid) > 0
+            assert _read_cpu_seconds(busy.pid) > 0
             assert busy.poll() is None
         finally:
             busy.kill()
     whole = [threads for threads, _ in found if threads and threads[0].frames[-1] == "<string>:7 <module>"]
-    assert len(whole) > len(found) / 2, "it moves while it is read, and some readings are torn"
+    assert len(whole) > len(found) / 2, "most samples of a running process are complete"
 
 
 WITH_WORKERS = """
@@ -130,7 +131,9 @@ def subject(rank: int, pid: int, folder: Path) -> RankInfo:
     return RankInfo(rank=rank, pid=pid, exit_code=None, collectives_file=folder / "none", progress={}, lines=())
 
 
-def test_many_processes_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_ranks_and_a_limited_number_of_children_are_inspected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.CHILDREN_TIMEOUT_SECONDS", 600.0)
     workers = [MAX_CHILDREN + 3, *[16] * 7]
@@ -165,8 +168,8 @@ signal.pause()
 """
 
 
-def test_all_threads_of_a_rank_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A collective or a reader of data mostly hangs in a thread of its own."""
+def test_diagnostics_include_all_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Collectives and data readers usually hang in background threads."""
     monkeypatch.setattr(stacks, "READ_TIMEOUT_SECONDS", 600.0)
     with subprocess.Popen([sys.executable, "-c", WITH_A_THREAD], stdout=subprocess.PIPE) as rank:
         try:
@@ -178,8 +181,8 @@ def test_all_threads_of_a_rank_are_kept(tmp_path: Path, monkeypatch: pytest.Monk
     assert frames.keys() == {"MainThread", "reader"} and "read_for_ever" in frames["reader"]
 
 
-def test_a_rank_that_has_told_nothing_yet_is_looked_at_itself(tmp_path: Path) -> None:
-    """Its agent has begun its record for it."""
+def test_rank_is_inspected_before_it_reports_progress(tmp_path: Path) -> None:
+    """Until then, the progress record contains the agent's PID."""
     with subprocess.Popen(["sleep", "600"]) as rank:
         begun = dataclasses.replace(subject(0, rank.pid, tmp_path), progress={"pid": os.getpid()})
         try:
@@ -190,7 +193,7 @@ def test_a_rank_that_has_told_nothing_yet_is_looked_at_itself(tmp_path: Path) ->
 
 
 class HeldUp:
-    """The time of each thread, which passes while it sleeps or reads a process that can not be read."""
+    """A fake per-thread clock and a stack reader that always times out."""
 
     def __init__(self, threads: int) -> None:
         self._own = threading.local()
@@ -208,10 +211,10 @@ class HeldUp:
         if self.monotonic() == 0.0:
             self._all_at_once.wait(60.0)
         self.sleep(stacks.READ_TIMEOUT_SECONDS)
-        return (), "held up"
+        return (), "timed out"
 
 
-def test_processes_that_hold_up_their_readers_are_told_of_before_the_operator_stops_waiting(
+def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     time = HeldUp(threads=8)
@@ -221,11 +224,11 @@ def test_processes_that_hold_up_their_readers_are_told_of_before_the_operator_st
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
     told, whole = inspect_ranks([subject(number, os.getpid(), tmp_path) for number in range(8)])
     assert len(told) == 8 and all(rank["children_left_out"] > 0 for rank in whole["ranks"])
-    assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "the report has a way to go"
+    assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "time must remain to send the report"
     assert {stack.cpu_share for stack in told} == {0.5}
 
 
-async def test_a_program_without_stacks(hub: Hub, new_agent: NewAgent) -> None:
+async def test_non_python_rank_has_an_empty_stack(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sh", "-c", "sleep 600"))
     running = await started(hub, agent)
     (stack,) = (await evidence(hub, running)).stacks
@@ -233,11 +236,11 @@ async def test_a_program_without_stacks(hub: Hub, new_agent: NewAgent) -> None:
     assert agent.ranks() != []
 
 
-async def test_it_is_taken_once_for_each_number(hub: Hub, new_agent: NewAgent, s3: Gateway) -> None:
+async def test_diagnostics_are_collected_once_per_request(hub: Hub, new_agent: NewAgent, s3: Gateway) -> None:
     agent = new_agent(command=rank_command("sleep"), store=s3.config("runs/tiny"), environment=s3.environment())
     running = await started(hub, agent)
     await evidence(hub, running)
-    await hub.told(0, "it is in the store", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
+    await hub.told(0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
     (kept,) = s3.bucket_path.rglob("evidence/**/*.json")
     written = kept.stat().st_mtime_ns
     await evidence(hub, running)
@@ -245,19 +248,15 @@ async def test_it_is_taken_once_for_each_number(hub: Hub, new_agent: NewAgent, s
     assert kept.stat().st_mtime_ns == written
 
 
-async def test_the_end_of_a_rank_is_kept_in_the_store(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
-) -> None:
+async def test_failure_diagnostics_are_uploaded(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
     trigger = tmp_path / "crash"
     lines = [*(f"step {step}" for step in range(1, 300)), "KeyError: 'x'"]
     command = rank_command("crash-on", trigger, *lines)
     agent = new_agent(command=command, store=s3.config("runs/tiny"), environment=s3.environment())
     await started(hub, agent)
     trigger.touch()
-    await hub.told(0, "the end of the rank", exited)
-    report = await hub.told(
-        0, "the place of the evidence", lambda r: r.diagnostics is not None and r.diagnostics.uri != ""
-    )
+    await hub.told(0, "the rank exits", exited)
+    report = await hub.told(0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
     assert report.diagnostics is not None
     assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
     kept: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
@@ -268,8 +267,10 @@ async def test_the_end_of_a_rank_is_kept_in_the_store(
     assert kept["memory"].keys() >= {"used_bytes", "limit_bytes"}
 
 
-async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """`kubectl deepseek diagnostics` finds the newest of the attempt there."""
+async def test_diagnostics_are_available_in_the_pod_without_a_store(
+    hub: Hub, new_agent: NewAgent, tmp_path: Path
+) -> None:
+    """`kubectl deepseek diagnostics` reads the attempt's newest file from the pod."""
     trigger = tmp_path / "crash"
     agent = new_agent(command=rank_command("crash-on", trigger, "KeyError: 'x'"))
     running = await started(hub, agent)
@@ -281,23 +282,23 @@ async def test_without_a_store_the_pod_keeps_it(hub: Hub, new_agent: NewAgent, t
 
     assert newest() == {}
     await evidence(hub, running)
-    await eventually("where it stood", lambda: "stacks" in newest())
+    await eventually("the stall diagnostics", lambda: "stacks" in newest())
     trigger.touch()
-    await eventually("how it ended", lambda: newest().get("exit_code") == 1)
+    await eventually("the failure diagnostics", lambda: newest().get("exit_code") == 1)
 
 
-async def test_a_pod_keeps_the_newest_alone(tmp_path: Path) -> None:
+async def test_only_the_newest_local_files_are_retained(tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(None, tmp_path / "kept", threads, lambda: None, dict)
+        witness = DiagnosticsRecorder(None, tmp_path / "diagnostics", threads, lambda: None, dict)
         for attempt in range(1, MAX_LOCAL_FILES + 3):
             witness.record_failure(attempt, 0, lambda: ())
-            await eventually("it is written", (witness.directory / f"a{attempt}-0.json").exists)
+            await eventually("the file is written", (witness.directory / f"a{attempt}-0.json").exists)
     assert {file.name for file in witness.directory.iterdir()} == {
         f"a{attempt}-0.json" for attempt in range(3, MAX_LOCAL_FILES + 3)
     }
 
 
-async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_path: Path) -> None:
+async def test_late_upload_does_not_replace_newer_diagnostics(tmp_path: Path) -> None:
     answers = threading.Event()
 
     def put(name: str, _: bytes) -> str:
@@ -305,23 +306,23 @@ async def test_an_upload_that_ends_late_takes_the_place_of_nothing_newer(tmp_pat
 
     store = SimpleNamespace(put_diagnostics=put)
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
+        witness = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
             witness.record_failure(attempt, 0, lambda: ())
-        await eventually("the newer is there", lambda: witness.newest is not None and bool(witness.newest.uri))
+        await eventually("the newer upload finishes", lambda: witness.newest is not None and bool(witness.newest.uri))
         answers.set()
-        await eventually("so is the older", witness.is_done)
+        await eventually("the older upload finishes", witness.is_done)
     assert witness.newest is not None and witness.newest.attempt == 2
 
 
-async def test_a_store_that_does_not_answer_takes_no_thread_of_a_restore(tmp_path: Path) -> None:
+async def test_blocked_uploads_do_not_occupy_the_shared_threads(tmp_path: Path) -> None:
     answers = threading.Event()
     store = SimpleNamespace(put_diagnostics=lambda *_: answers.wait(60))
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(store, tmp_path / "kept", threads, lambda: None, dict)  # type: ignore[arg-type]
+        witness = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):
             witness.record_failure(attempt, 0, lambda: ())
-            await eventually("it is written", (witness.directory / f"a{attempt}-0.json").exists)
+            await eventually("the file is written", (witness.directory / f"a{attempt}-0.json").exists)
         assert not witness.is_done()
         answers.set()
-        await eventually("all is there", witness.is_done)
+        await eventually("all uploads finish", witness.is_done)

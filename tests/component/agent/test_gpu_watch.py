@@ -1,4 +1,4 @@
-"""An agent beside NVIDIA's library, played from a recording: no GPU was there, only its calls and structures are real."""
+"""Tests of GPU monitoring against a fake NVML library with the real C interface."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 @pytest.fixture
 def driver(tmp_path: Path) -> Path:
-    """A folder with the library."""
+    """Build the fake NVML library and return its directory."""
     install_driver(tmp_path)
     return tmp_path
 
@@ -26,7 +26,7 @@ def install_driver(folder: Path) -> None:
 
 
 def says(driver: Path, *lines: str) -> dict[str, str]:
-    """The environment in which it does."""
+    """Set the fake driver's state, one line per GPU, and return the environment that loads the driver."""
     recording = driver / "recording"
     c_library.answers(recording, "\n".join(lines))
     return {"LD_LIBRARY_PATH": str(driver), "NVML_RECORDING": str(recording)}
@@ -36,7 +36,7 @@ async def told(hub: Hub, *faults: GpuFault) -> Report:
     return await hub.told(0, f"{faults}", lambda report: report.gpu_faults == faults)
 
 
-async def test_what_the_driver_says_is_reported_at_once(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_driver_faults_are_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=says(driver, "0 0", "0 0"))
     await told(hub)
     says(driver, "0 0", "1 95")
@@ -45,7 +45,7 @@ async def test_what_the_driver_says_is_reported_at_once(hub: Hub, new_agent: New
     await told(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
 
 
-async def test_a_driver_that_hangs_is_told_until_it_answers(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_hung_driver_is_reported_until_it_responds(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=says(driver, "0 0", "1 95"))
     await told(hub, GpuFault(gpu=1, xid=95, recovery=1))
     says(driver, "hangs 0", "1 0")
@@ -54,14 +54,14 @@ async def test_a_driver_that_hangs_is_told_until_it_answers(hub: Hub, new_agent:
     await told(hub, GpuFault(gpu=1, xid=95, recovery=1))
 
 
-async def test_a_gpu_that_can_not_be_opened_is_lost_and_the_others_are_watched(
+async def test_unavailable_gpu_is_reported_lost_and_others_are_monitored(
     hub: Hub, new_agent: NewAgent, driver: Path
 ) -> None:
     new_agent(accelerator="nvidia", environment=says(driver, "absent 0", "1 0"))
     await told(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, recovery=1))
 
 
-async def test_no_error_hides_another_or_is_lost(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_every_xid_is_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
     new_agent(accelerator="nvidia", environment=says(driver, "0 0", "0 0"))
     await told(hub)
     says(driver, "0 0", "fails 95")
@@ -70,10 +70,10 @@ async def test_no_error_hides_another_or_is_lost(hub: Hub, new_agent: NewAgent, 
     await told(hub, GpuFault(gpu=1, xid=95), GpuFault(gpu=1, xid=31))
     says(driver, "0 0", "hangs 119")
     faults = tuple(GpuFault(gpu=1, xid=xid) for xid in (95, 31, 119))
-    await hub.told(0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults)  # the hang is told, too
+    await hub.told(0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults)  # a hang may follow
 
 
-async def test_another_attempt_knows_at_once_what_the_driver_wants(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+async def test_new_attempt_clears_xids_but_keeps_recovery_actions(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
     agent = new_agent(command=rank_command("sleep"), accelerator="nvidia", environment=says(driver, "0 0", "0 0"))
     await started(hub, agent)
     says(driver, "1 95", "0 31")
@@ -82,7 +82,7 @@ async def test_another_attempt_knows_at_once_what_the_driver_wants(hub: Hub, new
     assert ready.gpu_faults == (GpuFault(gpu=0, recovery=1),)
 
 
-async def test_it_stands_in_the_evidence_of_a_failure(
+async def test_gpu_state_is_included_in_failure_diagnostics(
     hub: Hub, new_agent: NewAgent, driver: Path, tmp_path: Path
 ) -> None:
     trigger = tmp_path / "crash"
@@ -96,7 +96,7 @@ async def test_it_stands_in_the_evidence_of_a_failure(
     await told(hub, GpuFault(gpu=0, xid=95, recovery=1))
     trigger.touch()
     file = agent.scratch / "evidence" / "a1-0.json"
-    await eventually("it is written", file.exists)
+    await eventually("the file is written", file.exists)
     kept = json.loads(file.read_text())
     assert kept["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}
     assert kept["gpu_use"] == [

@@ -1,8 +1,8 @@
-"""Real hangs of real collectives: what the agent keeps of them names the rank that the others wait for.
+"""Tests that diagnostics from real hung collectives identify the rank that blocks the others.
 
-Of gloo, and of torch's NCCL process groups with a GPU and an NCCL that are played (`nccl_without_gpu.c`).
+They cover Gloo, and PyTorch's NCCL process groups with a fake GPU and NCCL library (`nccl_without_gpu.c`).
 
-`make test` has one of each kind, `make soak` all. `GOLDEN=write pytest -m "component or soak" tests/component/agent/test_hangs.py`
+`make soak` runs all cases. `GOLDEN=write pytest -m "component or soak" tests/component/agent/test_hangs.py`
 records them for `tests/unit/operator/test_culprit.py`.
 """
 
@@ -26,7 +26,7 @@ from tests.support.processes.agents import go
 from tests.support.recorded_hangs import FOLDER, Hang
 
 BEFORE, CULPRIT = 25, 1
-"""As in the script, which is not imported: it would bring torch into this process."""
+"""These values match the workload script, which is not imported because it would load torch."""
 SCRIPT = WORKLOADS / "collective_rank.py"
 
 
@@ -36,8 +36,8 @@ def prefork() -> bool:
 
 
 @pytest.fixture
-def played_gpus(tmp_path: Path) -> dict[str, str]:
-    """The environment in which torch finds some."""
+def fake_gpus(tmp_path: Path) -> dict[str, str]:
+    """Return an environment in which torch finds fake GPUs."""
     library = tmp_path / "libcuda.so.1"
     c_library.build(FAKES / "nccl_without_gpu.c", library)
     return {"LD_PRELOAD": str(library), "NCCL_FOLDER": str(tmp_path)}
@@ -70,10 +70,10 @@ soak = pytest.mark.soak
         pytest.param("nccl-legacy", "loop", "crunch", marks=soak),
     ],
 )
-async def test_the_culprit(
+async def test_hang_is_attributed_to_the_blocking_rank(
     hub: Hub, new_agent: NewAgent, request: pytest.FixtureRequest, backend: str, how: str, place: str
 ) -> None:
-    environment = {} if backend == "gloo" else request.getfixturevalue("played_gpus")
+    environment = {} if backend == "gloo" else request.getfixturevalue("fake_gpus")
     command = (sys.executable, str(SCRIPT), how, backend)
     agent = new_agent(command=command, environment=environment, ranks_per_node=3)
     ready = await quiesced(hub, agent, 1)
@@ -81,14 +81,14 @@ async def test_the_culprit(
     phases = {0: Phase.STEP, CULPRIT: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
 
     def stand_still(report: Report) -> bool:
-        """A rank stops itself a little later than the others begin to wait, and one that waits elsewhere has let them pass."""
+        """Check for the final stall. The suspect may stop late, and with NCCL the others may get one step further."""
         passed = BEFORE + (how == "elsewhere" and backend != "gloo")
         steps = {0: passed, CULPRIT: BEFORE, 2: passed}
         unmoved = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
         return unmoved and {state.rank: state.phase for state in report.ranks} == phases
 
-    running = await hub.told(0, "they stand still", stand_still)
-    assert {state.no_output_seconds for state in running.ranks} == {0.0}, "who tells where it is may be silent"
+    running = await hub.told(0, "all ranks stall", stand_still)
+    assert {state.no_output_seconds for state in running.ranks} == {0.0}, "ranks that report progress need not print"
     found = await evidence(hub, running)
     assert {pace.phase for pace in update_phase_durations((), [running])} >= {*phases.values()}
     hang = Hang(stacks=found.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks})
@@ -97,4 +97,4 @@ async def test_the_culprit(
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
     assert verdict is not None, found
     assert verdict.rank == CULPRIT and verdict.location.endswith(place)
-    assert any(stack.collectives for stack in found.stacks), "they have told what they called"
+    assert any(stack.collectives for stack in found.stacks), "the ranks dumped their collectives"

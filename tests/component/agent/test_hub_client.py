@@ -1,4 +1,4 @@
-"""How often an agent speaks to an operator that does not answer."""
+"""Tests of how often the agent reports to an unresponsive operator."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
 
 
-async def test_who_is_not_answered_says_again_only_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(operator_client, "MAX_REPORT_DELAY_SECONDS", 3600.0)
     hub = Hub(free_ports(1)[0])
@@ -28,11 +28,11 @@ async def test_who_is_not_answered_says_again_only_what_is_new(monkeypatch: pyte
     try:
         for known in (1, 2):
             await eventually("a report", lambda known=known: heard() == known)  # type: ignore[misc]
-            await asyncio.sleep(0.3)  # thirty times as long as from one to the next
+            await asyncio.sleep(0.3)  # 30 report intervals
             assert heard() == known
             client.request_report()
         await hub.say(0, Directive(attempt=1, run=True, slot=0))
-        await eventually("they go on once they are answered", lambda: heard() > 20)
+        await eventually("periodic reports resume", lambda: heard() > 20)
     finally:
         speaking.cancel()
         await asyncio.gather(speaking, return_exceptions=True)

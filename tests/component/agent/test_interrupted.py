@@ -1,7 +1,7 @@
-"""Agents that die after any one of their calls to the store: what is restored is whole and the newest on the lineage.
+"""Tests that the newest committed checkpoint stays restorable if the agents die after any S3 request.
 
-Two slots bring two checkpoints of attempt 2 to a real S3 server, commit them and delete old ones. That is done again and
-again, and each time everything stops after one call more.
+Two slots upload and commit two checkpoints of attempt 2 and delete old ones, on a real S3 server. The scenario is
+repeated, with the agents killed one request later each time.
 """
 
 import itertools
@@ -38,7 +38,7 @@ FIRST = attempt_link(1)
 SECOND = attempt_link(2, 1, CheckpointId(20, 1))
 LINEAGE = (FIRST, SECOND)
 BEFORE = [CheckpointId(step, 1) for step in (5, 10, 20, 30)]
-"""What attempt 1 committed. The last is on a dead branch."""
+"""The checkpoints that attempt 1 committed. The last one is not on the lineage of attempt 2."""
 MADE = [CheckpointId(30, 2), CheckpointId(40, 2)]
 CONFIG = agent_config(job_uid=owner(1).uid)
 
@@ -46,12 +46,12 @@ Result = TypeVar("Result")
 
 
 class Killed(BaseException):
-    """No `except Exception` holds it."""
+    """Simulates SIGKILL, so `except Exception` must not catch it."""
 
 
 @dataclass
 class Life:
-    """Of the agents: it ends after so many calls, whoever makes the last."""
+    """Kills the agents after a given total number of S3 requests."""
 
     calls_left: int = 10**6
     calls: list[str] = field(default_factory=list)
@@ -70,7 +70,7 @@ class Life:
 
 
 class Mortal(Store):
-    """One for all: opening a store takes longer than what is done with it here."""
+    """An S3 client with a request budget. All agents share one, because creating a client is slow."""
 
     def __init__(self, config: StoreConfig) -> None:
         super().__init__(config)
@@ -86,7 +86,7 @@ class Mortal(Store):
 
 @dataclass
 class Pods:
-    """Two of them, each with one rank, and the folder of the run in S3."""
+    """Two pods with one rank each, and their run's prefix in S3."""
 
     store: Mortal
     name: str
@@ -101,7 +101,7 @@ class Pods:
         return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
 
     def work(self, *slots: int) -> None:
-        """Their agents start one after the other, find what waits in memory, and bring it to S3."""
+        """Start the uploader of each slot in turn and run it until no work is left."""
         for slot in slots:
             run = self.run()
             watch = RunScanner(CONFIG, "boot", run)
@@ -167,12 +167,12 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 def restorable(run: CheckpointRepository, told: Sequence[Attempt]) -> CheckpointId:
-    """What a job goes on from that was told of these attempts: a new one has nothing but S3."""
+    """Return the checkpoint that a job would restore, given the attempts in its status. A new job has none."""
     attempts = merge_attempts(run.list_attempts(), told)
     return filter_by_lineage(run.list_checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
-def test_killed_after_every_call(new_pods: Callable[[str], Pods], s3: Gateway) -> None:
+def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str], Pods], s3: Gateway) -> None:
     pods = new_pods("whole")
     pods.store.life = life = Life()
     pods.train()
@@ -192,19 +192,19 @@ def test_killed_after_every_call(new_pods: Callable[[str], Pods], s3: Gateway) -
         last = f"call {count}, {life.calls[-1]}"
         assert_newest(pods, last)
         if "rank-00001" in last and "steps" in last:
-            pods.work(0)  # of slot 1 alone the agent is dead
+            pods.work(0)  # only the agent of slot 1 has died
             assert_newest(pods, last)
         if MADE[-1] in {held.checkpoint for held in pods.tier(1).list_snapshots()}:
-            pods.work(1, 0)  # the pods live on: agents that start anew finish what was begun
+            pods.work(1, 0)  # the pods survive, and their restarted agents finish the work
             assert s3.objects(f"runs/{pods.name}") == wanted, last
 
 
 def assert_newest(pods: Pods, last: str) -> None:
-    """What a job would go on from is the newest that was committed, and whole."""
+    """Assert that a job would restore the newest committed checkpoint, and that its shards are intact."""
     written = [name.split("/", 2)[-1] for name in pods.store.life.calls if name.startswith("put_object")]
     newest = max((c for c in MADE if f"manifests/{c}.json" in written), default=CheckpointId(20, 1))
     assert restorable(pods.run(), told=LINEAGE) == newest, last
-    # A new job does not know of attempt 2 before its record is there: then the newest of attempt 1 is as good.
+    # Until attempt 2 is recorded, a new job correctly uses the newest checkpoint of attempt 1.
     alone = newest if "attempts/2.json" in written else BEFORE[-1]
     assert restorable(pods.run(), told=()) == alone, last
     for checkpoint, rank in itertools.product({newest, alone}, SLOTS):

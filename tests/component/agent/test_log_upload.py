@@ -1,4 +1,4 @@
-"""Files that ranks write about themselves get to S3 whole, and nobody waits for a store that is away."""
+"""Tests that log files reach S3 intact and that an S3 outage does not block the agent."""
 
 import signal
 import sqlite3
@@ -33,7 +33,7 @@ def file(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_last_word_gets_there(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_flush_uploads_the_final_content(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     upload = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
@@ -46,21 +46,23 @@ def test_the_last_word_gets_there(s3: Gateway, file: Path, caplog: pytest.LogCap
     assert not upload.poll_flush(writing=True)
     file.write_text("one\n2.0\n")
     finish(upload)
-    assert there.read_text() == "one\n2.0\n", "also what was written over, and is no larger"
+    assert there.read_text() == "one\n2.0\n", "a change without growth is uploaded too"
     assert not upload.poll_flush(writing=True)
     s3.signal(signal.SIGSTOP)
     file.write_text("one\n2.0\ncrash\n")
-    assert not upload.poll_flush(writing=False) and not upload.poll_flush(writing=True), "others write at once"
+    assert not upload.poll_flush(writing=False) and not upload.poll_flush(writing=True), (
+        "the next attempt starts immediately"
+    )
     s3.signal(signal.SIGCONT)
     until(lambda: there.read_text().endswith("crash\n"))
     s3.stop()
     file.write_text("one\ntwo\nthree\n")
     finish(upload)
-    assert len(caplog.messages) == 1 and "can not be brought to S3" in caplog.messages[0]
+    assert len(caplog.messages) == 1 and "cannot upload log files to S3" in caplog.messages[0]
 
 
-def test_what_has_grown_by_a_line_gets_there_in_time(s3: Gateway, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pod that is lost sends no last word."""
+def test_appended_line_is_uploaded_periodically(s3: Gateway, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lost pod never gets to flush its logs."""
     monkeypatch.setattr(log_upload, "UPLOAD_INTERVAL_SECONDS", 0.0)
     file.write_text("a line\n" * 1000)
     LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent).start()
@@ -71,8 +73,8 @@ def test_what_has_grown_by_a_line_gets_there_in_time(s3: Gateway, file: Path, mo
     until(lambda: there.read_text().endswith("one more\n"))
 
 
-def test_a_database_gets_there_between_two_changes(s3: Gateway, file: Path, tmp_path: Path) -> None:
-    """sqlite would take a change that was under way for one that was broken off, and go back behind it."""
+def test_database_is_uploaded_without_its_open_transaction(s3: Gateway, file: Path, tmp_path: Path) -> None:
+    """SQLite would treat an uploaded journal as an interrupted transaction and roll it back."""
     database = file.with_name("mlflow.db")
     writer = sqlite3.connect(database, isolation_level=None)
     writer.execute("create table steps (step)")
@@ -89,18 +91,16 @@ def test_a_database_gets_there_between_two_changes(s3: Gateway, file: Path, tmp_
     writer.close()
 
 
-def test_a_file_that_can_not_be_read_keeps_no_other_back(
-    s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unreadable_file_does_not_block_others(s3: Gateway, file: Path, caplog: pytest.LogCaptureFixture) -> None:
     file.with_name("mlflow.db").write_text("no database")
     upload = LogUploader(Store(s3.config()), "runs/team/tiny", file.parent.parent)
     upload.start()
     finish(upload)
     assert (s3.bucket_path / KEY).read_text() == "one\n"
-    assert len(caplog.messages) == 1 and "mlflow.db can not be brought to S3" in caplog.messages[0]
+    assert len(caplog.messages) == 1 and "cannot upload mlflow.db to S3" in caplog.messages[0]
 
 
-async def test_an_agent_brings_them_before_it_is_done(s3: Gateway, hub: Hub, new_agent: NewAgent) -> None:
+async def test_logs_are_uploaded_before_uploads_done_is_reported(s3: Gateway, hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(
         environment=s3.environment(),
         store=s3.config(),
@@ -108,14 +108,14 @@ async def test_an_agent_brings_them_before_it_is_done(s3: Gateway, hub: Hub, new
         command=rank_command("log", "a step"),
     )
     await released(hub, agent)
-    await hub.told(0, "all is in S3", lambda report: exited(report) and report.uploads_done)
+    await hub.told(0, "all uploads finish", lambda report: exited(report) and report.uploads_done)
     assert (s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps").read_text() == "a step"
 
 
-async def test_the_last_line_waits_for_no_checkpoint(
+async def test_final_log_upload_does_not_wait_for_checkpoints(
     s3: Gateway, hub: Hub, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    """The shards of other pods may never come, and an agent that is told to finish waits for some seconds only."""
+    """Other pods' shards may never arrive, and a finishing agent has only a limited grace period."""
     trigger, there = tmp_path / "trigger", s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps"
     agent = new_agent(
         nodes=2,
@@ -127,21 +127,21 @@ async def test_the_last_line_waits_for_no_checkpoint(
     await started(hub, agent)
     await eventually("the first line", there.exists)
     trigger.touch()
-    ended = await hub.told(0, "the rank has ended", exited)
+    ended = await hub.told(0, "the rank exits", exited)
     assert not ended.uploads_done
     await eventually("the last line", lambda: there.read_text().endswith("why it failed\n"))
 
 
-async def test_a_trace_gets_there_before_the_agent_is_done(
+async def test_profiler_trace_is_uploaded_before_uploads_done_is_reported(
     s3: Gateway, hub: Hub, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    """Also where the store is away for a moment: the trace is gone with the pod."""
+    """The upload must survive a brief S3 outage, because the trace is lost with the pod."""
     trigger = tmp_path / "trigger"
     agent = new_agent(environment=s3.environment(), store=s3.config(), command=rank_command("profile", trigger))
     await started(hub, agent)
     s3.stop()
     trigger.touch()
-    assert not (await hub.told(0, "the rank has ended", exited)).uploads_done
+    assert not (await hub.told(0, "the rank exits", exited)).uploads_done
     s3.start()
-    await hub.told(0, "all is in S3", lambda report: report.uploads_done)
+    await hub.told(0, "all uploads finish", lambda report: report.uploads_done)
     assert (s3.bucket_path / "runs/team/tiny/evidence/profiles/trace").read_text() == "of two steps"

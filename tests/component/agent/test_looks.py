@@ -1,4 +1,4 @@
-"""What a look at a run on a real S3 server tells of it, damage and strangers included."""
+"""Tests of scanning a run on a real S3 server, including corrupt checkpoints and foreign owners."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +18,7 @@ from tests.support.processes.s3_server import Gateway
 from tests.support.waiting import GUARD_SECONDS
 
 
-def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: Gateway, run: CheckpointRepository) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00001").unlink()
     seen = look(s3, run)
@@ -27,7 +27,7 @@ def test_a_missing_shard_is_said_and_the_checkpoint_before_is_used(s3: Gateway, 
     assert seen.compatibility_key == "contract"
 
 
-def test_a_shortened_shard_is_said(s3: Gateway, run: CheckpointRepository) -> None:
+def test_truncated_shard_is_reported(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00000").write_bytes(b"short")
     seen = look(s3, run)
@@ -36,7 +36,7 @@ def test_a_shortened_shard_is_said(s3: Gateway, run: CheckpointRepository) -> No
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b'{"checkpoint": {"step": 9, "attempt": 9}}'])
-def test_a_manifest_that_can_not_be_read_is_said(s3: Gateway, run: CheckpointRepository, text: bytes) -> None:
+def test_unreadable_manifest_is_reported(s3: Gateway, run: CheckpointRepository, text: bytes) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, f"manifests/{new}.json").write_bytes(text)
     seen = look(s3, run)
@@ -51,7 +51,7 @@ def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gate
     assert seen.store is StoreState.REFUSED and "manifest version 2" in seen.message
 
 
-def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: CheckpointRepository) -> None:
+def test_unrelated_objects_are_ignored(s3: Gateway, run: CheckpointRepository) -> None:
     new = save(run, 10, FIRST)
     for name in ("manifests/notes.txt", "manifests/x.a1.json", "attempts/readme", "attempts/old.json"):
         file(s3, name).write_text("hello")
@@ -59,9 +59,7 @@ def test_what_is_no_checkpoint_is_passed_over(s3: Gateway, run: CheckpointReposi
     assert (seen.manifests, seen.refused, seen.attempts) == ((new,), (), (FIRST,))
 
 
-def test_who_uploaded_without_committing_is_told_to_a_job_that_has_no_attempt_yet(
-    s3: Gateway, run: CheckpointRepository
-) -> None:
+def test_highest_attempt_includes_uncommitted_uploads(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     file(s3, "steps/20.a7").mkdir()
     file(s3, "steps/20.a7/rank-00001").write_bytes(b"a shard")
@@ -69,7 +67,7 @@ def test_who_uploaded_without_committing_is_told_to_a_job_that_has_no_attempt_ye
 
 
 @pytest.mark.parametrize("name", ["OWNER.json", "attempts/1.json"])
-def test_a_broken_record_is_for_somebody_to_mend(s3: Gateway, run: CheckpointRepository, name: str) -> None:
+def test_corrupt_run_record_blocks_the_run(s3: Gateway, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
     file(s3, name).write_text("{")
     seen = look(s3, new_run(s3))
@@ -77,7 +75,7 @@ def test_a_broken_record_is_for_somebody_to_mend(s3: Gateway, run: CheckpointRep
     assert name in seen.message
 
 
-def test_looks_at_a_long_history_are_short(
+def test_scan_of_a_long_history_needs_few_requests(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     links: list[Attempt] = [FIRST]
@@ -103,7 +101,7 @@ def test_looks_at_a_long_history_are_short(
     assert first < 60
 
 
-def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: CheckpointRepository) -> None:
+def test_checkpoints_on_the_lineage_are_listed_first(s3: Gateway, run: CheckpointRepository) -> None:
     base = save(run, 5, FIRST)
     dead = attempt_link(2)
     for step in range(100, 120):
@@ -113,7 +111,7 @@ def test_lineage_comes_first_when_there_is_much(s3: Gateway, run: CheckpointRepo
     assert len(seen.manifests) == 16
 
 
-def test_who_stands_in_the_way_is_said(s3: Gateway, run: CheckpointRepository) -> None:
+def test_foreign_owner_is_reported_until_takeover(s3: Gateway, run: CheckpointRepository) -> None:
     run.claim(owner(5, "stranger"), "")
     watch = RunScanner(config(s3), "boot", run)
     watch.directive = Directive(attempt=6, run=False, slot=0, claim=True)
@@ -128,11 +126,11 @@ def test_who_stands_in_the_way_is_said(s3: Gateway, run: CheckpointRepository) -
     assert watch.run_state.owner is not None and watch.run_state.owner.uid == JOB_UID
 
 
-@pytest.mark.parametrize(("unanswered", "told"), [("get_object", 2), ("list_objects_v2", 1)])
-def test_a_silent_store_is_told_while_the_look_goes_on(
-    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, told: int
+@pytest.mark.parametrize(("unanswered", "reported_attempt"), [("get_object", 2), ("list_objects_v2", 1)])
+def test_unresponsive_store_is_reported_during_the_scan(
+    s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, reported_attempt: int
 ) -> None:
-    """Attempt 2 may have all that it needs in memory. A store that is slow with a listing is waited for."""
+    """This lets attempt 2 resume from memory. A slow listing does not count as unresponsive."""
     watch = RunScanner(config(s3), "boot", run)
     watch.scan(1)
     original, asked, answers = Store._call, threading.Event(), threading.Event()
@@ -151,8 +149,8 @@ def test_a_silent_store_is_told_while_the_look_goes_on(
         seen = watch.run_state
         answers.set()
         looking.result()
-    assert seen is not None and seen.scanned_attempt == told
-    assert seen.store is (StoreState.UNREACHABLE if told == 2 else StoreState.OK)
+    assert seen is not None and seen.scanned_attempt == reported_attempt
+    assert seen.store is (StoreState.UNREACHABLE if reported_attempt == 2 else StoreState.OK)
     assert watch.run_state is not None and (watch.run_state.store, watch.run_state.scanned_attempt) == (
         StoreState.OK,
         2,

@@ -1,4 +1,4 @@
-"""The memory tier on a real volume that is smaller than three shards of every rank."""
+"""Tests of the memory tier on a real volume with limited space."""
 
 import fcntl
 import itertools
@@ -41,13 +41,13 @@ def tier(volume: Path, rank: int) -> MemoryTier:
 
 
 @pytest.mark.parametrize(("volume", "buffers"), [(4, 2), (5, 2), (6, 3)], indirect=["volume"])
-def test_no_rank_takes_what_another_one_needs(volume: Path, buffers: int) -> None:
-    """One after the other, as a checkpoint comes back from S3."""
+def test_buffers_are_divided_evenly_between_ranks(volume: Path, buffers: int) -> None:
+    """Ranks allocate one after another, as during a restore from S3."""
     assert [tier(volume, rank).prepare(SHARD_BYTES, RANKS) for rank in range(RANKS)] == [buffers] * RANKS
 
 
 @pytest.mark.parametrize("volume", [3], indirect=True)
-def test_less_than_two_for_each_is_said(volume: Path) -> None:
+def test_fewer_than_two_buffers_per_rank_is_an_error(volume: Path) -> None:
     tier(volume, 0).prepare(SHARD_BYTES, RANKS)
     with pytest.raises(MemoryTierFull, match=r"raise spec.checkpoint.memory.sizeLimit"):
         tier(volume, 1).prepare(SHARD_BYTES, RANKS)
@@ -59,7 +59,7 @@ def write(tier: MemoryTier, step: int) -> None:
 
 
 def write_and_die(tier: MemoryTier, step: int, point: int) -> None:
-    """Of the writes to the volume, `point // 2` are made; where `point` is odd, half of the next one is made too."""
+    """Write a snapshot, but die after `point // 2` writes. If `point` is odd, half of the next write happens too."""
     writes_left, half = divmod(point, 2)
     whole = os.pwrite
 
@@ -78,8 +78,8 @@ def write_and_die(tier: MemoryTier, step: int, point: int) -> None:
 
 
 @pytest.mark.parametrize("volume", [2], indirect=True)
-def test_killed_at_every_point_of_a_copy(volume: Path) -> None:
-    """The checkpoint before it is held, the torn one is not, all that is held is whole, and the next copy finds a buffer."""
+def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> None:
+    """The torn snapshot is never listed, all listed ones are valid, and the next write finds a buffer."""
     mine = tier(volume, 0)
     assert mine.prepare(SHARD_BYTES, 1) == 2
     for point in itertools.count():
@@ -98,8 +98,8 @@ def test_killed_at_every_point_of_a_copy(volume: Path) -> None:
     assert [found.step for found in pod_tier.list_verified_snapshots({0: mine})] == [torn, newer]
 
 
-def test_whoever_looks_for_one_copy_locks_no_other(tmp_path: Path) -> None:
-    """For that moment it would seem to be gone, and a restart would go on from an older one."""
+def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:
+    """A locked snapshot would briefly look missing, and a restart could resume from an older one."""
     mine, locked = MemoryTier(tmp_path, 0, 1), []
     mine.prepare(SHARD_BYTES, 1)
     write(mine, 8)

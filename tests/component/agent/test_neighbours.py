@@ -1,4 +1,4 @@
-"""Agents that ask each other whether they live, as real processes."""
+"""Tests of heartbeats between real agent processes."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ from tests.support.processes.agents import AgentProcess, quiet
 
 
 async def meet(hub: Hub, *agents: AgentProcess) -> list[Listener]:
-    """Two agents are told of each other."""
+    """Make two agents peers of each other and return their listeners."""
     found = []
     for agent in agents:
         report = await hub.told(agent.incarnation, "a listener", lambda r: r.listener)
@@ -27,37 +27,35 @@ def silence(report: Report) -> dict[int, float]:
     return {seen.incarnation: seen.unreachable_seconds for seen in report.peers}
 
 
-async def test_a_neighbour_that_stops_is_missed_until_it_answers_again(hub: Hub, new_agent: NewAgent) -> None:
+async def test_paused_peer_is_unreachable_until_it_resumes(hub: Hub, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     await meet(hub, first, second)
-    await hub.told(0, "the neighbour answers", lambda r: silence(r) == {1: 0.0})
-    await hub.told(1, "the neighbour answers", lambda r: silence(r) == {0: 0.0})
+    await hub.told(0, "the peer responds", lambda r: silence(r) == {1: 0.0})
+    await hub.told(1, "the peer responds", lambda r: silence(r) == {0: 0.0})
     second.pause()
-    await hub.told(0, "the neighbour is missed", lambda r: silence(r)[1] > 3.0)
+    await hub.told(0, "the peer is unreachable", lambda r: silence(r)[1] > 3.0)
     second.unpause()
-    late = await hub.told(1, "it is back", lambda r: r.sequence > 0 and silence(r)[0] == 0.0)
+    late = await hub.told(1, "the paused agent resumes", lambda r: r.sequence > 0 and silence(r)[0] == 0.0)
     assert late.listener is not None
-    await hub.told(0, "the neighbour answers again", lambda r: silence(r) == {1: 0.0})
+    await hub.told(0, "the peer responds again", lambda r: silence(r) == {1: 0.0})
 
 
-async def test_who_shows_another_certificate_is_not_the_neighbour(hub: Hub, new_agent: NewAgent) -> None:
+async def test_peer_with_the_wrong_certificate_is_unreachable(hub: Hub, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     theirs = (await meet(hub, first, second))[1]
-    await hub.told(0, "the neighbour answers", lambda r: silence(r) == {1: 0.0})
+    await hub.told(0, "the peer responds", lambda r: silence(r) == {1: 0.0})
     other = Listener(address=theirs.address, certificate="00" * 32)
     await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1, listener=other),)))
-    await hub.told(0, "an answer that counts for nothing", lambda r: silence(r)[1] > 1.0)
+    await hub.told(0, "the peer is unreachable", lambda r: silence(r)[1] > 1.0)
 
 
-async def test_an_operator_that_does_not_know_where_a_neighbour_is_changes_nothing(
-    hub: Hub, new_agent: NewAgent
-) -> None:
+async def test_peer_listed_without_an_address_keeps_its_previous_one(hub: Hub, new_agent: NewAgent) -> None:
     first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
     await meet(hub, first, second)
-    await hub.told(0, "the neighbour answers", lambda r: silence(r) == {1: 0.0})
+    await hub.told(0, "the peer responds", lambda r: silence(r) == {1: 0.0})
     await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=1),)))
     assert second.process is not None
     os.kill(second.process.pid, signal.SIGKILL)
-    await hub.told(0, "the neighbour is missed", lambda r: silence(r)[1] > 1.0)
+    await hub.told(0, "the peer is unreachable", lambda r: silence(r)[1] > 1.0)
     await hub.say(0, quiet(1, peers=(Peer(slot=1, incarnation=2),)))
-    await hub.told(0, "another pod, of which nothing is known", lambda r: silence(r) == {})
+    await hub.told(0, "the replaced peer is forgotten", lambda r: silence(r) == {})

@@ -1,4 +1,4 @@
-"""Scripts of one's own as jobs: the examples, which train by ZeRO-3, and what comes back of each after a failure."""
+"""Tests that custom training scripts, including the ZeRO-3 examples, resume correctly from checkpoints."""
 
 import os
 import re
@@ -84,7 +84,7 @@ def codes(report: Report) -> list[int | None]:
 
 
 def trained(agent: AgentProcess, checkpoint: CheckpointId) -> list[bytes]:
-    """What each rank holds of parameters and moments."""
+    """Return the parameters and optimizer moments in each rank's snapshot."""
     parts = []
     for rank in (0, 1):
         pinned, payload = agent.tier(rank).open_verified(checkpoint)
@@ -95,7 +95,7 @@ def trained(agent: AgentProcess, checkpoint: CheckpointId) -> list[bytes]:
 
 
 @pytest.mark.parametrize("example", ["accelerate", "hf-trainer"])
-async def test_an_example_goes_on_as_if_nothing_had_happened(
+async def test_resumed_example_matches_an_uninterrupted_run(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, example: str
 ) -> None:
     script = tmp_path / "train.py"
@@ -117,7 +117,7 @@ async def test_an_example_goes_on_as_if_nothing_had_happened(
     assert trained(agent, CheckpointId(6, 2)) == undisturbed
 
 
-async def test_a_script_without_deepspeed_stops_as_asked_and_goes_on_at_another_world_size(
+async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_world_size(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
 ) -> None:
     script = tmp_path / "train.py"
@@ -133,5 +133,5 @@ async def test_a_script_without_deepspeed_stops_as_asked_and_goes_on_at_another_
 
     alone = pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000, ranks=1)
     await start(hub, alone, 2, restore=CheckpointId(last, 1))
-    await eventually("it goes on", lambda: f"rank 0 step {last + 2} " in alone.log)
+    await eventually("training resumes", lambda: f"rank 0 step {last + 2} " in alone.log)
     assert f"rank 0 step {last} " not in alone.log

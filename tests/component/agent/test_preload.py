@@ -1,4 +1,4 @@
-"""Token shards on their way from a real S3 server to a disk that several pods share."""
+"""Tests of prefetching token shards from a real S3 server into a cache that several pods share."""
 
 import multiprocessing
 import os
@@ -16,7 +16,6 @@ from ciuic_trainer.agent.data.prefetcher import Prefetcher
 from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
-from ciuic_trainer.storage import s3 as store
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import exited, released
 from tests.support.fakes.hub import Hub
@@ -37,7 +36,7 @@ def shard(number: int) -> DataFile:
 
 @pytest.fixture
 def source(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder behind the bucket, with the shards in it."""
+    """Write the token shards into the bucket's backing directory and return it."""
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     folder = s3.bucket_path / "tokens"
@@ -48,7 +47,7 @@ def source(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 class Pod:
-    """As a rank sees it: it asks, and files appear."""
+    """A prefetcher as its ranks see it: they request files, which then appear in a directory."""
 
     def __init__(self, s3: Gateway, root: Path, disk: Path, limit_bytes: int = 0) -> None:
         self.folder = root
@@ -70,10 +69,10 @@ class Pod:
         return data_requests.read_problem(self.folder, str(number))
 
 
-def test_they_come_and_stay_on_the_disk(
+def test_shards_are_downloaded_and_reused_from_the_cache(
     s3: Gateway, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
     first.ask(0, 1, 2)
     until(lambda: first.has(0, 1, 2))
@@ -85,12 +84,12 @@ def test_they_come_and_stay_on_the_disk(
     second.ask(2, 3)
     until(lambda: second.problem(3) is not None)
     found = second.problem(3)
-    assert found is not None and not found.permanent, "a store that is away comes back"
+    assert found is not None and not found.permanent, "an S3 outage is transient"
     s3.start()
     until(lambda: second.has(3))
 
 
-def test_what_was_altered_is_not_used(
+def test_corrupt_shards_are_not_used(
     s3: Gateway, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = tmp_path / "disk"
@@ -102,12 +101,12 @@ def test_what_was_altered_is_not_used(
     until(lambda: pod.has(0, 2))
     assert pod.read(0) == SHARDS[0]
     until(lambda: (found := pod.problem(1)) is not None and found.permanent)
-    assert not pod.has(1) and "not what its manifest describes" in caplog.messages[0]
+    assert not pod.has(1) and "does not match the size or checksum" in caplog.messages[0]
     (source / "1").unlink()
     until(lambda: (found := pod.problem(1)) is not None and "is not in" in found.message)
 
 
-def test_what_is_used_stays_and_the_rest_makes_room(s3: Gateway, source: Path, tmp_path: Path) -> None:
+def test_only_unused_shards_are_evicted(s3: Gateway, source: Path, tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     one, other = (Pod(s3, tmp_path / name, disk, limit_bytes=3 * SIZE_BYTES) for name in ("one", "other"))
     one.ask(0)
@@ -123,7 +122,7 @@ def test_what_is_used_stays_and_the_rest_makes_room(s3: Gateway, source: Path, t
     assert len(list(disk.iterdir())) == 3
 
 
-def test_what_was_used_longest_ago_goes_first(tmp_path: Path) -> None:
+def test_least_recently_used_shard_is_evicted_first(tmp_path: Path) -> None:
     cache = ShardCache(tmp_path, limit_bytes=3 * SIZE_BYTES, min_free_fraction=0.0)
     for number in range(3):
         assert cache.put(shard(number), [SHARDS[number]])
@@ -143,12 +142,12 @@ def write_forever(disk: Path) -> None:
     ShardCache(disk).put(shard(0), pieces())
 
 
-def test_a_killed_writer_leaves_nothing_in_the_way(tmp_path: Path) -> None:
+def test_killed_writer_does_not_block_later_downloads(tmp_path: Path) -> None:
     cache = ShardCache(tmp_path, min_free_fraction=0.0)
     writer = multiprocessing.get_context("fork").Process(target=write_forever, args=(tmp_path,))
     writer.start()
     until((tmp_path / "writing").exists)
-    assert not cache.put(shard(0), [SHARDS[0]]), "it is being written"
+    assert not cache.put(shard(0), [SHARDS[0]]), "another process is writing the shard"
     assert writer.pid is not None
     os.kill(writer.pid, signal.SIGKILL)
     writer.join()
@@ -158,7 +157,7 @@ def test_a_killed_writer_leaves_nothing_in_the_way(tmp_path: Path) -> None:
 
 def take_as_nobody(disk: Path) -> None:
     os.setuid(65534)
-    assert ShardCache(disk).acquire(shard(0)), "it is there, and may be read"
+    assert ShardCache(disk).acquire(shard(0)), "the cached shard is readable"
     with pytest.raises(PermissionError):
         ShardCache(disk).put(shard(1), [SHARDS[1]])
 
@@ -174,7 +173,7 @@ def test_a_cache_of_another_user_is_read() -> None:
         assert reader.exitcode == 0
 
 
-def test_a_full_disk_and_a_short_object_leave_nothing(tmp_path: Path) -> None:
+def test_failed_writes_leave_no_files(tmp_path: Path) -> None:
     with pytest.raises(CacheFullError, match="raise cache"):
         ShardCache(tmp_path, min_free_fraction=1.0).put(shard(0), [SHARDS[0]])
     with pytest.raises(DamagedCheckpointError):
@@ -184,15 +183,15 @@ def test_a_full_disk_and_a_short_object_leave_nothing(tmp_path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """One page too small for two shards."""
+    """Mount a volume that is one page too small for two shards."""
     with small_volume(tmp_path / "disk", 2 * SIZE_BYTES - 4096) as disk:
         yield disk
 
 
-def test_a_disk_that_becomes_full_in_the_middle_of_a_shard(
+def test_cache_recovers_when_the_disk_fills_during_a_download(
     s3: Gateway, source: Path, tmp_path: Path, small_disk: Path
 ) -> None:
-    """Two pods bring one each, and there was room for either."""
+    """Two pods download one shard each, but only one of them fits."""
     pod = Pod(s3, tmp_path / "pod", small_disk)
 
     def pieces() -> Iterator[bytes]:
@@ -201,7 +200,7 @@ def test_a_disk_that_becomes_full_in_the_middle_of_a_shard(
         until(lambda: pod.has(1))
         yield SHARDS[0][SIZE_BYTES // 2 :]
 
-    with pytest.raises(CacheFullError, match="disk of the cache is full"):
+    with pytest.raises(CacheFullError, match="disk of the data cache is full"):
         ShardCache(small_disk, min_free_fraction=0.0).put(shard(0), pieces())
     assert [path.name for path in small_disk.iterdir()] == [pod.cache.get_path(shard(1)).name]
     assert pod.read(1) == SHARDS[1]
@@ -210,7 +209,7 @@ def test_a_disk_that_becomes_full_in_the_middle_of_a_shard(
     assert pod.read(0) == SHARDS[0]
 
 
-async def test_a_rank_gets_them_without_credentials(
+async def test_rank_receives_data_without_credentials(
     s3: Gateway, hub: Hub, source: Path, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     file = shard(4)
@@ -220,7 +219,7 @@ async def test_a_rank_gets_them_without_credentials(
         command=rank_command("data", file.url, file.size_bytes, file.crc32),
     )
     await released(hub, agent)
-    await hub.told(0, "its rank ended", exited)
+    await hub.told(0, "the rank exits", exited)
     await agent.says(f"has {SIZE_BYTES} bytes and keys []")
 
 
@@ -237,8 +236,8 @@ def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tm
 
 
 @pytest.mark.parametrize(("code", "status"), [("NoSuchKey", 404), ("AccessDenied", 403)])
-def test_a_file_that_need_not_be_there(source: Path, s3: Gateway, tmp_path: Path, code: str, status: int) -> None:
-    """S3 answers 403 to keys that may read objects and not list the bucket."""
+def test_missing_optional_file_appears_empty(source: Path, s3: Gateway, tmp_path: Path, code: str, status: int) -> None:
+    """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
     with Stubber(pod.preload._get_store("models")._client) as answers:
         answers.add_client_error("get_object", code, http_status_code=status)

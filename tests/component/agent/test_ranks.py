@@ -1,4 +1,4 @@
-"""Ranks as processes: what the agent says when they end, and that nothing of them is left when it says so."""
+"""Tests of how the agent starts and stops rank processes and reports their exits."""
 
 import json
 import os
@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 PRINTS_WHEN_ASKED = """
 import pathlib, sys, time
-for path, line in zip(sys.argv[1:], ("it says boom 7", "all done")):
+for path, line in zip(sys.argv[1:], ("error: boom 7", "all done")):
     while not pathlib.Path(path).exists(): time.sleep(0.01)
     print(line, flush=True)
 time.sleep(3600)
@@ -31,7 +31,7 @@ time.sleep(3600)
 
 @pytest.fixture(params=[False, True], ids=["exec", "fork"])
 def prefork(request: pytest.FixtureRequest) -> bool:
-    """All of this holds however ranks are started."""
+    """Run every test with both ways of starting ranks."""
     return bool(request.param)
 
 
@@ -39,13 +39,13 @@ async def quiesced(hub: Hub, agent: AgentProcess, attempt: int, **fields: Any) -
     await hub.say(agent.incarnation, quiet(attempt, **fields))
     return await hub.told(
         agent.incarnation,
-        f"attempt {attempt} is quiet and checked",
+        f"attempt {attempt} is quiesced and has a preflight result",
         lambda r: r.attempt == attempt and r.state is AgentState.QUIESCED and r.preflight is not None,
     )
 
 
 async def released(hub: Hub, agent: AgentProcess, attempt: int = 1) -> Report:
-    """Told to run: of ranks that end at once nobody may ever see that they ran."""
+    """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as running."""
     ready = await quiesced(hub, agent, attempt)
     await hub.say(agent.incarnation, go(attempt, ready.rendezvous))
     return ready
@@ -64,34 +64,36 @@ def exited(report: Report) -> bool:
     return report.state is AgentState.EXITED
 
 
-async def test_what_ranks_ask_for_is_told_together_with_their_end(hub: Hub, new_agent: NewAgent) -> None:
-    """And forgotten with the attempt. An operator that saw the end alone would go on from the newest checkpoint."""
+async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_next_attempt(
+    hub: Hub, new_agent: NewAgent
+) -> None:
+    """If the operator saw only the exit, it would resume from the newest checkpoint."""
     agent = new_agent(command=rank_command("diverge"))
     for attempt, told in ((1, ()), (2, (Skip(first=0, end=16),))):
         ready = await quiesced(hub, agent, attempt)
         assert (ready.rollback, ready.warnings) == (None, ())
         lineage = (Attempt(attempt=attempt, skips=told),)
         await hub.say(0, go(attempt, ready.rendezvous, lineage=lineage))
-        first = await hub.told(0, "a rank has ended", lambda r: any(rank.exit_code is not None for rank in r.ranks))
+        first = await hub.told(0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks))
         start = 16 * len(told)
         assert first.rollback is not None and first.rollback.to_step == 5
         assert first.rollback.skip == Skip(first=start, end=start + 16)
         assert [(one.reason, one.message) for one in first.warnings] == [("StepSkipped", "step 7 was skipped")]
 
 
-async def test_a_checkpoint_that_a_rank_finds_damaged_is_told_and_forgotten_with_the_attempt(
+async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_next_attempt(
     hub: Hub, new_agent: NewAgent
 ) -> None:
-    """An operator that saw the rank's end alone would have it restored again."""
+    """If the operator saw only the exit, it would restore the same checkpoint again."""
     agent = new_agent(command=rank_command("find-damage"))
     for attempt in (1, 2):
         assert (await released(hub, agent, attempt)).restore_failed is None
-        first = await hub.told(0, "a rank has ended", lambda r: any(rank.exit_code is not None for rank in r.ranks))
+        first = await hub.told(0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks))
         assert first.restore_failed is not None and first.restore_failed.checkpoint == CheckpointId(5, 1)
 
 
-async def test_a_line_that_a_log_rule_looks_for_is_told_at_once(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    said, over = tmp_path / "said", tmp_path / "over"
+async def test_log_rule_match_is_reported_immediately(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    said, over = tmp_path / "print", tmp_path / "stop"
     agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said), str(over)), only_news=True)
     patterns = (
         LogPattern(name="boom", pattern=r"boom \d"),
@@ -104,13 +106,13 @@ async def test_a_line_that_a_log_rule_looks_for_is_told_at_once(hub: Hub, new_ag
     said.touch()
     report = await hub.told(0, "the line", lambda r: any(one.name == "boom" for one in r.log))
     (boom,) = (one for one in report.log if one.name == "boom")
-    assert (boom.rank, boom.line) == (0, "it says boom 7") and report.state is AgentState.RUNNING
+    assert (boom.rank, boom.line) == (0, "error: boom 7") and report.state is AgentState.RUNNING
     over.touch()
-    await hub.told(0, "that no more is waited for", lambda r: any(one.stopped for one in r.log))
+    await hub.told(0, "the stop pattern matches", lambda r: any(one.stopped for one in r.log))
     await hub.say(0, quiet(2, log_patterns=patterns))
     await hub.told(
         0,
-        "that nothing was printed in attempt 2",
+        "attempt 2 has no matches",
         lambda r: (
             r.attempt == 2
             and r.state is AgentState.QUIESCED
@@ -119,27 +121,27 @@ async def test_a_line_that_a_log_rule_looks_for_is_told_at_once(hub: Hub, new_ag
     )
 
 
-async def test_a_rank_is_silent_since_its_newest_line(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    said = tmp_path / "said"
+async def test_output_resets_the_no_output_timer(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    said = tmp_path / "print"
     agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said)))
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="boom", pattern="boom"),)))
-    await hub.told(0, "that it prints nothing", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0)
+    await hub.told(0, "a second without output", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0)
     began = time.monotonic()
     said.touch()
     report = await hub.told(0, "the line", lambda r: r.log != ())
     assert report.ranks[0].no_output_seconds < time.monotonic() - began
 
 
-async def test_a_progress_bar_hides_no_line_and_is_a_sign_of_life(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path
-) -> None:
+async def test_progress_bar_counts_as_output_and_hides_no_line(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     trigger = tmp_path / "trigger"
     agent = new_agent(command=rank_command("bar", trigger))
     ready = await quiesced(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="loss", pattern="^{'loss'"),)))
-    running = await hub.told(0, "it moves", lambda r: r.ranks != ())
-    await hub.told(0, "it is heard", lambda r: r.sequence > running.sequence + 3 and r.ranks[0].no_output_seconds < 1.0)
+    running = await hub.told(0, "the rank runs", lambda r: r.ranks != ())
+    await hub.told(
+        0, "recent output", lambda r: r.sequence > running.sequence + 3 and r.ranks[0].no_output_seconds < 1.0
+    )
     trigger.touch()
     report = await hub.told(0, "the line", lambda r: r.log != ())
     assert report.log[0].line == "{'loss': 2.3}"
@@ -155,45 +157,43 @@ async def test_a_progress_bar_hides_no_line_and_is_a_sign_of_life(
         ("bash", "set -o pipefail; {} 2>&1 | tee /dev/null"),
     ],
 )
-async def test_a_stop_is_for_the_program_not_for_its_workers_or_its_shell(
+async def test_sigterm_reaches_the_program_but_not_its_workers_or_shell(
     hub: Hub, new_agent: NewAgent, shell: str, script: str, tmp_path: Path
 ) -> None:
-    """torch raises an error when a worker of its DataLoader ends, and there would be no last checkpoint."""
-    file = tmp_path / "run.sh"  # by which name such a shell goes
+    """PyTorch raises an error if a DataLoader worker exits, which would prevent the final checkpoint."""
+    file = tmp_path / "run.sh"  # this becomes the shell's process name
     file.write_text(f"#!/bin/{shell}\n{script.format(' '.join(rank_command('load', 1)))}\n")
     file.chmod(0o755)
     agent = new_agent(command=(str(file),))
     running = await started(hub, agent)
-    await eventually("it loads", lambda: "loads" in agent.log)
+    await eventually("the rank loads data", lambda: "loads" in agent.log)
     await hub.say(0, go(1, running.rendezvous, stop=True))
-    report = await hub.told(0, "it has ended", exited)
+    report = await hub.told(0, "the rank exits", exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE, agent.log
 
 
-async def test_the_next_attempt_finds_no_shared_memory_of_the_last(
-    hub: Hub, new_agent: NewAgent, tmp_path: Path
-) -> None:
+async def test_unused_shared_memory_is_removed_between_attempts(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     block = "import multiprocessing.shared_memory as s, time; b = s.SharedMemory(create=True, size=99); print(b.name, flush=True)"
     agent = new_agent(command=("python", "-c", f"{block}; time.sleep(99)"))
     await started(hub, agent)
-    (name,) = await eventually("it has a block", lambda: re.findall(r"psm_\w+", agent.log))
+    (name,) = await eventually("the rank creates a segment", lambda: re.findall(r"psm_\w+", agent.log))
     other = SharedMemory(create=True, size=99)
     assert {name, other.name} <= shared_memory()
     await quiesced(hub, agent, 2)
     left = shared_memory()
     other.close()
     other.unlink()
-    assert name not in left and other.name in left, "what is in use stays"
+    assert name not in left and other.name in left, "only unused segments are removed"
 
 
-async def test_a_crash_is_told_with_its_error(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+async def test_crash_is_reported_with_its_error(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     trigger = tmp_path / "crash"
     words = ("step 17", "ValueError: bad batch 17 at 0x7f00")
     agent = new_agent(command=rank_command("crash-on", trigger, *words), only_news=True)
     await started(hub, agent)
     assert "bad batch" not in agent.log
     trigger.touch()
-    report = await hub.told(0, "the end of the rank", exited)
+    report = await hub.told(0, "the rank exits", exited)
     failure = report.failure
     assert failure is not None
     assert (failure.reason, failure.rank, failure.exit_code) == ("RankExited", 0, 1)
@@ -204,31 +204,31 @@ async def test_a_crash_is_told_with_its_error(hub: Hub, new_agent: NewAgent, tmp
 
 
 async def test_the_first_report_of_a_failure_has_its_last_lines(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """The operator decides by the first report: a fingerprint that comes later would never make a crash loop."""
+    """The operator acts on the first report, so a late fingerprint would defeat crash loop detection."""
     trigger = tmp_path / "crash"
     lines = [f"line {number}" for number in range(3000)]
     agent = new_agent(command=rank_command("crash-on", trigger, *lines, "KeyError: 'x'"))
     await started(hub, agent)
     trigger.touch()
-    await hub.told(0, "the end of the rank", exited)
+    await hub.told(0, "the rank exits", exited)
     failures = [report.failure for report in hub.reports[0] if report.failure is not None]
     assert {failure.fingerprint for failure in failures} == {"KeyError: 'x'"}
 
 
 @pytest.mark.parametrize("number", [0, 1])
-async def test_a_killed_rank_is_told_at_once(hub: Hub, new_agent: NewAgent, number: int) -> None:
+async def test_killed_rank_is_reported_immediately(hub: Hub, new_agent: NewAgent, number: int) -> None:
     agent = new_agent(command=rank_command("sleep"), ranks_per_node=2, only_news=True)
     await started(hub, agent)
     await eventually("both ranks sleep", lambda: agent.log.count("sleeps") == 2)
     os.kill(sorted(agent.ranks())[number], signal.SIGKILL)
-    report = await hub.told(0, "the rank's end", lambda r: any(s.exit_code is not None for s in r.ranks))
+    report = await hub.told(0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks))
     (rank,) = (state.rank for state in report.ranks if state.exit_code is not None)
     assert {state.rank: state.exit_code for state in report.ranks} == {rank: -9, 1 - rank: None}
     failure = report.failure
     assert failure is not None
     assert (failure.rank, failure.exit_code, failure.cause) == (rank, -9, "")
     assert "SIGKILL" in failure.message
-    assert report.state is AgentState.RUNNING  # the other one lives: what is to be done is for the operator to say
+    assert report.state is AgentState.RUNNING  # the other rank runs until the operator decides
 
 
 async def test_a_command_that_does_not_exist_is_the_ranks_failure(hub: Hub, new_agent: NewAgent) -> None:
@@ -240,16 +240,16 @@ async def test_a_command_that_does_not_exist_is_the_ranks_failure(hub: Hub, new_
     assert "/no/such/program" in report.failure.message
 
 
-async def test_a_process_that_is_left_behind_hides_no_end(hub: Hub, new_agent: NewAgent) -> None:
-    """It holds the output open."""
+async def test_exit_is_reported_despite_an_orphaned_child(hub: Hub, new_agent: NewAgent) -> None:
+    """The orphan keeps the output pipe open."""
     agent = new_agent(command=("sh", "-c", "sleep 600 & echo 'KeyError: 1'; exit 1"), only_news=True)
     await hub.say(0, go(1, (await quiesced(hub, agent, 1)).rendezvous))
-    failure = (await hub.told(0, "the end of the rank", exited)).failure
+    failure = (await hub.told(0, "the rank exits", exited)).failure
     assert failure is not None and (failure.exit_code, failure.cause) == (1, "KeyError: 1")
 
 
-async def test_the_next_attempt_kills_and_does_not_ask(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    """What the ranks of the old one still do is of no use to anybody."""
+async def test_new_attempt_kills_ranks_without_sigterm(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
+    """The old attempt's ranks can no longer do useful work."""
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
     await started(hub, agent)
@@ -275,7 +275,7 @@ def _listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-async def test_a_graceful_stop_asks_once_and_kills_after_the_grace(
+async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
     hub: Hub, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     terms = tmp_path / "terms"
@@ -283,9 +283,9 @@ async def test_a_graceful_stop_asks_once_and_kills_after_the_grace(
     running = await started(hub, agent)
     await eventually("the rank hangs", lambda: "hangs" in agent.log)
     await hub.say(0, go(1, running.rendezvous, stop=True, grace_seconds=3600))
-    await eventually("it is asked", lambda: terms.exists() and terms.read_text())
+    await eventually("the rank receives SIGTERM", lambda: terms.exists() and terms.read_text())
     await hub.say(0, go(1, running.rendezvous, stop=True, grace_seconds=2))
-    report = await hub.told(0, "the rank's end", exited)
+    report = await hub.told(0, "the rank exits", exited)
     assert report.ranks[0].exit_code == -9
     assert terms.read_text() == "TERM\n"
     assert report.uploads_done
@@ -308,22 +308,22 @@ async def test_sigterm_lets_ranks_stop_and_ends_the_agent(hub: Hub, new_agent: N
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     assert agent.process is not None
     agent.process.terminate()
-    await eventually("the agent's end", lambda: agent.process is not None and agent.process.poll() is not None)
+    await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() is not None)
     assert agent.process.returncode == 143
     await agent.says("stopped as asked")
-    report = await hub.told(0, "a last word", exited)
+    report = await hub.told(0, "the final report", exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE
 
 
 async def test_finish_ends_the_agent(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("crash", 0))
     ready = await released(hub, agent)
-    await hub.told(0, "the end of the ranks", exited)
+    await hub.told(0, "the ranks exit", exited)
     await hub.say(0, go(1, ready.rendezvous, finish=True))
-    await eventually("the agent's end", lambda: agent.process is not None and agent.process.poll() == 0)
+    await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() == 0)
 
 
-async def test_what_ranks_see(hub: Hub, new_agent: NewAgent, tmp_path: Path, prefork: bool) -> None:
+async def test_rank_environment_and_arguments(hub: Hub, new_agent: NewAgent, tmp_path: Path, prefork: bool) -> None:
     seen = tmp_path / "seen.json"
     agent = new_agent(
         command=rank_command("environment", seen),
@@ -337,35 +337,35 @@ async def test_what_ranks_see(hub: Hub, new_agent: NewAgent, tmp_path: Path, pre
         },
     )
     report = await started(hub, agent)
-    await eventually("the rank's account", seen.exists)
+    await eventually("the rank writes its environment", seen.exists)
     account = json.loads(seen.read_text())
     environ = account["environ"]
     assert account["thp"] == "0"
     assert account["name"].startswith("rank-00000" if prefork else "python")
     assert account["argv"] == [str(RANK_SCRIPT), "environment", str(seen)]
     assert "CIUIC_AGENT_CONFIG" not in environ
-    assert environ["AWS_ACCESS_KEY_ID"] == "key", "without a store of ours they are the script's own"
+    assert environ["AWS_ACCESS_KEY_ID"] == "key", "credentials are passed on if the job has no checkpoint store"
     assert environ["GLOO_SOCKET_IFNAME"] == "mine"
     assert environ["USER_SETTING"] == "stays"
     assert report.rendezvous == f"{environ['MASTER_ADDR']}:{environ['MASTER_PORT']}"
     assert (environ["RANK"], environ["WORLD_SIZE"], environ["LOCAL_RANK"]) == ("0", "1", "0")
 
 
-async def test_the_first_rank_finds_those_that_were_there_before_it(hub: Hub, new_agent: NewAgent) -> None:
-    """torch would look again half a second later, or a whole one."""
+async def test_rank_0_accepts_connections_made_before_it_started(hub: Hub, new_agent: NewAgent) -> None:
+    """PyTorch would wait up to a second before retrying a refused connection."""
     agent = new_agent(command=rank_command("meet"), training={})
     ready = await quiesced(hub, agent, 1)
     host, _, port = str(ready.rendezvous).partition(":")
     with socket.create_connection((host, int(port))) as early:
         early.sendall(b"rank 1 is here")
         await hub.say(0, go(1, ready.rendezvous))
-        await hub.told(0, "the end of the ranks", exited)
+        await hub.told(0, "the ranks exit", exited)
     await agent.says("[rank 0] rank 1 is here")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((host, int(port)))
 
 
-async def test_the_first_step_is_told_at_once_and_not_what_comes_before_it(
+async def test_first_step_is_reported_immediately_but_data_loading_is_not(
     hub: Hub, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     step = tmp_path / "step"
@@ -373,12 +373,12 @@ async def test_the_first_step_is_told_at_once_and_not_what_comes_before_it(
     await released(hub, agent)
     await agent.says("all is read")
     told = len(hub.reports[0])
-    assert told < 12, "forty times it began to read, or went on"
+    assert told < 12, "the 40 phase changes must not each trigger a report"
     step.touch()
-    await hub.told(0, "its first step", lambda r: any(rank.step == 1 for rank in r.ranks))
+    await hub.told(0, "the first step", lambda r: any(rank.step == 1 for rank in r.ranks))
 
 
-async def test_a_restarted_agent_says_so_and_starts_nothing_again(hub: Hub, new_agent: NewAgent) -> None:
+async def test_restarted_agent_reports_a_failure_and_does_not_rerun_the_attempt(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     running = await started(hub, agent)
     agent.kill()

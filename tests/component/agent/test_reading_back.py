@@ -1,4 +1,4 @@
-"""Shards as they come back from a real S3 server: at any world size, whole or refused."""
+"""Tests of reading, verifying and resharding checkpoint shards from a real S3 server."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ from tests.support.shards import GATE_UP, SHAPES, shard
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, PART_BYTES, 2 * PART_BYTES + 17])
-def test_shards_come_back_as_they_were(run: CheckpointRepository, size_bytes: int) -> None:
+def test_shards_round_trip(run: CheckpointRepository, size_bytes: int) -> None:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put(run, checkpoint, rank, size_bytes)
@@ -24,7 +24,7 @@ def test_shards_come_back_as_they_were(run: CheckpointRepository, size_bytes: in
         assert read(run, checkpoint, rank) == content(checkpoint, rank, size_bytes)
 
 
-def test_an_altered_shard_is_found_when_it_is_read(s3: Gateway, run: CheckpointRepository) -> None:
+def test_corrupt_shard_is_detected(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     alter(file(s3, f"steps/{checkpoint}/rank-00001"))
     assert read(run, checkpoint, 0) == content(checkpoint, 0)
@@ -32,7 +32,7 @@ def test_an_altered_shard_is_found_when_it_is_read(s3: Gateway, run: CheckpointR
         read(run, checkpoint, 1)
 
 
-def test_damage_on_the_way_costs_no_checkpoint(
+def test_corruption_in_transit_is_retried(
     run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
@@ -49,7 +49,7 @@ def test_damage_on_the_way_costs_no_checkpoint(
     assert "rank-00001 in S3 failed its checksum once" in caplog.text
 
 
-def test_a_shard_that_ends_early_is_found(s3: Gateway, run: CheckpointRepository) -> None:
+def test_truncated_or_missing_shard_is_detected(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     path = file(s3, f"steps/{checkpoint}/rank-00001")
     path.write_bytes(path.read_bytes()[:-1])
@@ -61,7 +61,7 @@ def test_a_shard_that_ends_early_is_found(s3: Gateway, run: CheckpointRepository
 
 
 LARGE = SHAPES | {GATE_UP: (2, 1250, 1000)}
-"""Two and a half million parameters: a shard of two ranks has two blocks."""
+"""With these 2.5 million parameters, each of two shards spans two checksum blocks."""
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def large(run: CheckpointRepository) -> CheckpointId:
 
 
 @pytest.mark.parametrize("world_size", [1, 3, 8])
-def test_another_world_size_reads_its_parts(
+def test_resharding_reads_only_the_needed_ranges(
     s3: Gateway, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
@@ -95,19 +95,19 @@ def test_another_world_size_reads_its_parts(
         assert sum(asked) <= sum(spec.size_bytes for spec in ours.specs.values()) + 4 * BLOCK_BYTES
 
 
-def test_damage_is_found_by_another_world_size_too(s3: Gateway, large: CheckpointId) -> None:
+def test_resharding_detects_corruption(s3: Gateway, large: CheckpointId) -> None:
     alter(file(s3, f"steps/{large}/rank-00001"))
     with pytest.raises(DamagedCheckpointError, match="rank-00001 in S3 fails its checksum"):
         read(new_run(s3, world_size=1), large, 0)
 
 
-def test_what_is_no_shard_has_no_parts(s3: Gateway, run: CheckpointRepository) -> None:
+def test_resharding_rejects_an_invalid_shard(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is not a valid shard"):
         read(new_run(s3, world_size=3), checkpoint, 0)
 
 
-def test_shards_of_another_contract_are_not_read(s3: Gateway, run: CheckpointRepository) -> None:
+def test_incompatible_checkpoint_is_rejected(s3: Gateway, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is incompatible with this job"):
         new_run(s3, contract="other").read_shard(checkpoint, 0)

@@ -1,4 +1,4 @@
-"""Which checkpoints are deleted from a real S3 server, and which never."""
+"""Tests of checkpoint retention and garbage collection on a real S3 server."""
 
 import os
 import time
@@ -20,7 +20,7 @@ from tests.support.processes.s3_server import Gateway
 DAY_SECONDS = 86400
 
 
-def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: CheckpointRepository) -> None:
+def test_newest_and_restored_checkpoints_are_retained(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     second = attempt_link(2, 1, CheckpointId(20, 1))
@@ -28,7 +28,7 @@ def test_the_newest_are_kept_and_what_was_restored(s3: Gateway, run: CheckpointR
         save(run, step, second, lineage=(FIRST,))
     deleted = list(run.delete_expired(2, (FIRST, second), RetentionPolicy(last=2), lambda: True))
     assert deleted == [CheckpointId(10, 1), CheckpointId(25, 2)]
-    # 30.a1 and 40.a1 are of a dead branch: not ours to judge here
+    # 30.a1 and 40.a1 are off the lineage, so they are left to garbage collection.
     assert [name for name in s3.objects() if name.startswith("manifests/")] == [
         f"manifests/{name}.json" for name in ("20.a1", "30.a1", "35.a2", "40.a1", "45.a2")
     ]
@@ -42,7 +42,7 @@ def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gatew
     assert list(run.delete_expired(1, (FIRST, told), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(20, 1)]
 
 
-def test_a_manifest_goes_before_its_shards(s3: Gateway, run: CheckpointRepository) -> None:
+def test_manifest_is_deleted_before_its_shards(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
@@ -52,20 +52,20 @@ def test_a_manifest_goes_before_its_shards(s3: Gateway, run: CheckpointRepositor
     assert look(s3, run).refused == ()
 
 
-def test_what_an_interrupted_deletion_left_goes_the_next_time(s3: Gateway, run: CheckpointRepository) -> None:
+def test_interrupted_deletion_is_completed_later(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     answers = iter([True, False])
     list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers)))
-    put(run, CheckpointId(25, 1), 0)  # still being uploaded, and not older than what is kept
+    put(run, CheckpointId(25, 1), 0)  # an upload in progress that is newer than a retained checkpoint
     other = attempt_link(7)
-    put(run, CheckpointId(5, 7), 0)  # of another branch
+    put(run, CheckpointId(5, 7), 0)  # on another lineage
     assert list(run.delete_expired(1, (FIRST, other), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(10, 1)]
     kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
     assert kept == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
 
-def test_nothing_is_deleted_without_leave(s3: Gateway, run: CheckpointRepository) -> None:
+def test_nothing_is_deleted_without_permission(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
     before = s3.objects()
@@ -73,8 +73,8 @@ def test_nothing_is_deleted_without_leave(s3: Gateway, run: CheckpointRepository
     assert s3.objects() == before
 
 
-def test_archived_checkpoints_stay(s3: Gateway, run: CheckpointRepository) -> None:
-    """The first at or after each multiple: 200 was never uploaded."""
+def test_periodic_checkpoints_are_retained(s3: Gateway, run: CheckpointRepository) -> None:
+    """The first checkpoint at or after each multiple is retained. Step 200 was never uploaded."""
     for step in (50, 100, 150, 250, 280, 300, 350, 400, 410):
         save(run, step, FIRST)
     deleted = list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True))
@@ -83,7 +83,7 @@ def test_archived_checkpoints_stay(s3: Gateway, run: CheckpointRepository) -> No
 
 
 def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
-    """A shard as the trainer writes it."""
+    """Build a shard header that names the best checkpoint, as the trainer does."""
     identity = ShardIdentity(checkpoint=checkpoint, rank=0, world_size=WORLD)
     return build_layout(identity, [], {"train": {"best_checkpoint": msgspec.to_builtins(best)}}).header
 
@@ -91,11 +91,11 @@ def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
 @pytest.mark.parametrize(
     ("best", "superfluous"),
     [
-        pytest.param({10: 10, 20: 20, 30: 20, 40: 20, 50: 20}, [10, 30], id="as the newest one knows it"),
-        pytest.param({10: 10, 20: 20, 30: 20, 40: 35, 50: 35}, [10, 30], id="or the one before, where 35 never came"),
+        pytest.param({10: 10, 20: 20, 30: 20, 40: 20, 50: 20}, [10, 30], id="named-by-newest"),
+        pytest.param({10: 10, 20: 20, 30: 20, 40: 35, 50: 35}, [10, 30], id="previous-best-if-never-uploaded"),
     ],
 )
-def test_the_best_checkpoint_stays(run: CheckpointRepository, best: dict[int, int], superfluous: list[int]) -> None:
+def test_best_checkpoint_is_retained(run: CheckpointRepository, best: dict[int, int], superfluous: list[int]) -> None:
     for step, of in best.items():
         checkpoint = CheckpointId(step, 1)
         for rank in range(WORLD):
@@ -108,12 +108,14 @@ def test_the_best_checkpoint_stays(run: CheckpointRepository, best: dict[int, in
 
 
 def aged(s3: Gateway, name: str) -> None:
-    """All below it was written two days ago."""
+    """Set the modification time of all objects under a prefix to two days ago."""
     for path in [file(s3, name), *file(s3, name).rglob("*")]:
         os.utime(path, (time.time() - 2 * DAY_SECONDS,) * 2)
 
 
-def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: CheckpointRepository) -> None:
+def test_garbage_collection_deletes_old_off_lineage_checkpoints_and_orphans(
+    s3: Gateway, run: CheckpointRepository
+) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
     second = attempt_link(2, 1, CheckpointId(20, 1))
@@ -122,7 +124,7 @@ def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: Checkpo
         put(run, orphan, 0)
     aged(s3, "steps")
     aged(s3, "manifests")
-    put(run, CheckpointId(60, 1), 1)  # an attempt that was cut off writes still
+    put(run, CheckpointId(60, 1), 1)  # a disconnected attempt is still uploading
     before = datetime.now(UTC) - timedelta(days=1)
     assert list(run.delete_abandoned(2, (FIRST, second), before, lambda: False)) == []
     assert list(run.delete_abandoned(2, (second,), before, lambda: True)) == [
@@ -133,7 +135,7 @@ def test_the_sweep_takes_old_dead_branches_and_orphans(s3: Gateway, run: Checkpo
     assert kept == {"10.a1", "20.a1", "25.a2", "60.a1", "35.a2"}
 
 
-def test_an_ancestor_of_which_no_record_is_left_is_not_swept(s3: Gateway, run: CheckpointRepository) -> None:
+def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     second = attempt_link(2, 1, CheckpointId(10, 1))
     third = attempt_link(3, 2, save(run, 20, second, lineage=(FIRST,)))
@@ -143,7 +145,7 @@ def test_an_ancestor_of_which_no_record_is_left_is_not_swept(s3: Gateway, run: C
     assert list(new_run(s3).delete_abandoned(3, (third,), datetime.now(UTC), lambda: True)) == []
 
 
-def test_the_sweep_ends_uploads_that_were_broken_off(s3: Gateway, run: CheckpointRepository) -> None:
+def test_garbage_collection_aborts_stale_multipart_uploads(s3: Gateway, run: CheckpointRepository) -> None:
     client = Store(s3.config())
     keys = [f"{PREFIX}/steps/{name}/rank-00000" for name in ("10.a1", "10.a2")]
     for key in keys:
@@ -152,4 +154,6 @@ def test_the_sweep_ends_uploads_that_were_broken_off(s3: Gateway, run: Checkpoin
     list(run.delete_abandoned(2, (FIRST,), datetime.now(UTC) - timedelta(days=1), lambda: True))
     assert [upload.key for upload in client.list_incomplete_uploads(PREFIX)] == keys
     list(run.delete_abandoned(2, (FIRST,), later, lambda: True))
-    assert [upload.key for upload in client.list_incomplete_uploads(PREFIX)] == keys[1:], "that of the living attempt"
+    assert [upload.key for upload in client.list_incomplete_uploads(PREFIX)] == keys[1:], (
+        "the current attempt's upload remains"
+    )

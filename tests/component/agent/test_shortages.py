@@ -1,4 +1,4 @@
-"""A real volume that runs full, and is emptied, while an agent lives."""
+"""Tests of resource pressure warnings on a real volume."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,12 +18,14 @@ def volume(tmp_path: Path) -> Iterator[Path]:
         yield path
 
 
-async def test_a_full_volume_is_told_until_there_is_room(hub: Hub, new_agent: NewAgent, volume: Path) -> None:
+async def test_full_volume_is_reported_until_space_is_freed(hub: Hub, new_agent: NewAgent, volume: Path) -> None:
     results = volume / "results"
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
-    full = await hub.told(0, "it is short", lambda report: bool(report.resource_pressure))
+    full = await hub.told(0, "a resource warning", lambda report: bool(report.resource_pressure))
     (sentence,) = (one for one in full.resource_pressure if str(volume) in one)
     assert "0 MiB of 8 MiB left" in sentence
     results.unlink()
-    await hub.told(0, "there is room", lambda report: not any(str(volume) in one for one in report.resource_pressure))
+    await hub.told(
+        0, "the warning clears", lambda report: not any(str(volume) in one for one in report.resource_pressure)
+    )

@@ -1,4 +1,4 @@
-"""The S3 client against a real server that refuses, loses answers, ignores conditions or is gone."""
+"""Tests of the S3 client with rejected requests, lost responses, ignored preconditions and outages."""
 
 import os
 import re
@@ -22,9 +22,16 @@ from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_trainer.agent.checkpoints.run_scanner import RunScanner
 from ciuic_trainer.checkpointing.manifest import ShardRecord, compute_checksums
 from ciuic_trainer.checkpointing.repository import CheckpointRepository
-from ciuic_trainer.storage import s3 as store
 from ciuic_trainer.storage.memory_reader import MemoryReader
-from ciuic_trainer.storage.s3 import PART_BYTES, READ_SECONDS, Store, StoreRejectedError, StoreUnreachableError
+from ciuic_trainer.storage.s3 import (
+    COMPLETE_UPLOAD_SECONDS,
+    PART_ATTEMPTS,
+    PART_BYTES,
+    READ_SECONDS,
+    Store,
+    StoreRejectedError,
+    StoreUnreachableError,
+)
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import Gateway
@@ -33,22 +40,22 @@ NOWHERE = "https://s3.example.com"
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 
 
-def test_a_store_that_refuses_most_requests_takes_and_gives_a_shard_and_takes_evidence(
+def test_transfers_succeed_on_a_throttling_store(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each part, up or down, is done at the last attempt."""
+    """Each part of an upload or download succeeds only on its last retry."""
     tried: Counter[object] = Counter()
     original = URLLib3Session.send
 
     def overloaded(self: URLLib3Session, request: Any) -> Any:
         part = (request.method, request.url, request.headers.get("Range"))
-        is_here = f":{s3.port}/" in request.url  # threads of other tests may go on
+        is_here = f":{s3.port}/" in request.url  # threads of earlier tests may still be running
         tried[part] += is_here and ("/steps/" in request.url or "/evidence/" in request.url)
-        if 0 < tried[part] < store.PART_ATTEMPTS:
+        if 0 < tried[part] < PART_ATTEMPTS:
             return AWSResponse(request.url, 503, {}, HTTPResponse(BytesIO(SLOW_DOWN), preload_content=False))
         return original(self, request)
 
-    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", overloaded)
     checkpoint, size_bytes = CheckpointId(10, 1), 2 * PART_BYTES + 17
     key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", Store(s3.config())
@@ -57,13 +64,13 @@ def test_a_store_that_refuses_most_requests_takes_and_gives_a_shard_and_takes_ev
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
     run.put_diagnostics("a1/slot-00000.json", b"{}")
     assert (s3.bucket_path / PREFIX / "evidence/a1/slot-00000.json").read_bytes() == b"{}"
-    assert {*tried.values()} - {0} == {store.PART_ATTEMPTS}
+    assert {*tried.values()} - {0} == {PART_ATTEMPTS}
 
 
-def test_a_store_may_take_long_to_join_an_upload(
+def test_completing_a_multipart_upload_has_a_longer_timeout(
     s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever does not wait finds the upload gone, and sends all of it again."""
+    """After a timeout, the upload ID would be gone and all parts would have to be sent again."""
     waits: dict[str, float | None] = {}
     original = URLLib3Session.send
 
@@ -74,22 +81,22 @@ def test_a_store_may_take_long_to_join_an_upload(
 
     monkeypatch.setattr(URLLib3Session, "send", send)
     Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
-    assert waits == {"uploads": None, "uploadId": store.COMPLETE_UPLOAD_SECONDS}
+    assert waits == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
 
 
-def test_the_probe_leaves_nothing(s3: Gateway, run: CheckpointRepository) -> None:
+def test_probe_leaves_no_objects(s3: Gateway, run: CheckpointRepository) -> None:
     run.probe("nonce")
     assert s3.objects() == []
 
 
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
-def test_a_path_that_is_written_and_not_listed_is_refused(s3: Gateway, credentials: None, prefix: str) -> None:
+def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: Gateway, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
         CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
 
 class Losing(Store):
-    """The answer to the first write is lost, though the server has carried it out."""
+    """An S3 client whose first write succeeds on the server but gets no response."""
 
     lost = False
 
@@ -101,7 +108,7 @@ class Losing(Store):
         return answer
 
 
-def test_a_probe_whose_answer_was_lost_does_not_count_against_the_store(s3: Gateway, credentials: None) -> None:
+def test_probe_recovers_from_a_lost_response(s3: Gateway, credentials: None) -> None:
     run = CheckpointRepository(Losing(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
     watch = RunScanner(config(s3), "boot", run)
     watch.directive = Directive(attempt=1, run=False, slot=0)
@@ -114,7 +121,7 @@ def test_a_probe_whose_answer_was_lost_does_not_count_against_the_store(s3: Gate
 
 
 class Forgetful(Store):
-    """A store without conditional writes, as some are."""
+    """An S3 client that simulates a store without conditional writes."""
 
     ignored = ""
 
@@ -132,10 +139,10 @@ def test_a_store_that_ignores_conditions_is_refused(s3: Gateway, credentials: No
     assert s3.objects() == []
 
 
-def test_keys_are_taken_as_they_are_now(
+def test_rotated_credentials_are_used(
     s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A mounted Secret, as the kubelet writes and replaces it."""
+    """The Secret volume is updated by swapping a symlink, as the kubelet does."""
     keys = s3.environment()
     for version, more in (("wrong", {"AWS_SECRET_ACCESS_KEY": "wrong"}), ("right", {})):
         (tmp_path / version).mkdir()
@@ -150,11 +157,11 @@ def test_keys_are_taken_as_they_are_now(
     (tmp_path / "next").rename(tmp_path / "..data")
     store.put("a", b"1")
     (tmp_path / "..data").unlink()
-    assert store.get("a")[0] == b"1", "a Secret that is deleted takes nothing away"
+    assert store.get("a")[0] == b"1", "the last credentials outlive a deleted Secret"
 
 
 @pytest.mark.parametrize(
-    ("problem", "state", "words"),
+    ("problem", "state", "expected"),
     [
         ("key", StoreState.REFUSED, "AWS_SECRET_ACCESS_KEY"),
         ("secret", StoreState.REFUSED, "AWS_SECRET_ACCESS_KEY"),
@@ -166,12 +173,12 @@ def test_keys_are_taken_as_they_are_now(
         ("silent", StoreState.UNREACHABLE, "is unreachable"),
     ],
 )
-def test_what_is_wrong_with_the_store_is_said(
-    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch, problem: str, state: StoreState, words: str
+def test_scan_reports_store_problems(
+    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch, problem: str, state: StoreState, expected: str
 ) -> None:
     if problem == "silent":
-        monkeypatch.setattr(store, "READ_SECONDS", READ_SECONDS)
-    mute = socket.create_server(("127.0.0.1", 0))  # takes the connection and says nothing
+        monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", READ_SECONDS)
+    mute = socket.create_server(("127.0.0.1", 0))  # accepts connections but never responds
     changes: dict[str, dict[str, Any]] = {
         "bucket": {"bucket": "nowhere"},
         "name": {"bucket": "No/Bucket"},
@@ -199,21 +206,21 @@ def test_what_is_wrong_with_the_store_is_said(
     watch.scan(1)
     assert watch.run_state is not None
     assert (watch.run_state.store, watch.run_state.scanned_attempt) == (state, 1)
-    assert words in watch.run_state.message
-    assert time.monotonic() - began < 3 * READ_SECONDS, "one call is not answered, and that is enough"
+    assert expected in watch.run_state.message
+    assert time.monotonic() - began < 3 * READ_SECONDS, "the scan ends after the first timeout"
 
 
-def test_an_upload_in_parts_to_a_store_that_is_gone_says_so(
+def test_multipart_upload_to_a_stopped_store_raises_unreachable(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     s3.stop()
     with pytest.raises(StoreUnreachableError):
         put(run, CheckpointId(10, 1), 0, 3 * PART_BYTES)
 
 
 def answering(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> Store:
-    """A store over https that nobody runs. What real ones answer comes from what people have reported."""
+    """Return a client for a fake HTTPS store. The responses in these tests are based on user reports about real stores."""
     send = URLLib3Session.send  # threads of other tests may still call their stores
 
     def instead(self: URLLib3Session, request: Any) -> Any:
@@ -227,8 +234,8 @@ def response(url: str, status: int, text: str = "", etag: str = '"e"') -> AWSRes
     return AWSResponse(url, status, {"ETag": etag}, HTTPResponse(BytesIO(text.encode()), preload_content=False))
 
 
-def test_nothing_is_sent_that_other_stores_do_not_know(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ceph and R2 refuse a checksum that comes behind the body, as boto3 sends it over https."""
+def test_uploads_do_not_use_trailing_checksums(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ceph and R2 reject the trailing checksums that boto3 sends over HTTPS by default."""
     sent: list[Any] = []
 
     def answer(request: Any) -> AWSResponse:
@@ -244,11 +251,11 @@ def test_nothing_is_sent_that_other_stores_do_not_know(credentials: None, monkey
     for request in sent:
         names = {name.lower() for name in request.headers}
         assert not names & {"x-amz-trailer", "content-encoding", "x-amz-sdk-checksum-algorithm"}, names
-        assert len(request.headers["X-Amz-Content-SHA256"]) == 64, "the store checks what it got"
+        assert len(request.headers["X-Amz-Content-SHA256"]) == 64, "the store can verify the payload"
 
 
 @pytest.mark.parametrize(
-    ("status", "code", "message", "sentence"),
+    ("status", "code", "message", "expected"),
     [
         (403, "AccessDenied", "no s3:DeleteObject", "denied access (no s3:DeleteObject)"),
         (403, "InvalidAccessKeyId", "", "correct the keys AWS_ACCESS_KEY_ID"),
@@ -264,26 +271,24 @@ def test_nothing_is_sent_that_other_stores_do_not_know(credentials: None, monkey
         ),
     ],
 )
-def test_refusals_say_what_to_do(
-    credentials: None, monkeypatch: pytest.MonkeyPatch, status: int, code: str, message: str, sentence: str
+def test_rejections_include_a_remedy(
+    credentials: None, monkeypatch: pytest.MonkeyPatch, status: int, code: str, message: str, expected: str
 ) -> None:
     body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     strict = answering(monkeypatch, lambda request: response(request.url, status, body))
-    with pytest.raises(StoreRejectedError, match=re.escape(sentence)):
+    with pytest.raises(StoreRejectedError, match=re.escape(expected)):
         strict.put("a", b"1")
 
 
-def test_what_a_proxy_says_of_a_page_is_nothing_about_an_object(
-    credentials: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A checkpoint that is not in the store is given up for good."""
+def test_proxy_404_does_not_mean_a_missing_object(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A checkpoint that is reported missing would be abandoned permanently."""
     behind = answering(monkeypatch, lambda request: response(request.url, 404, "404 page not found"))
     with pytest.raises(StoreUnreachableError):
         behind.get("a")
 
 
 def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """botocore passes this one on as it comes."""
+    """botocore does not wrap this error."""
 
     class Altered(BytesIO):
         def read(self, *_: Any) -> bytes:
@@ -295,11 +300,9 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
         store.get("a")
 
 
-def test_a_few_refused_requests_do_not_keep_a_large_checkpoint_from_its_manifest(
-    s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_retries_throttled_record_reads(s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
     ranks, checkpoint, asked = 40, CheckpointId(10, 1), Counter[str]()
-    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
     for rank in range(ranks):
         record = ShardRecord(
@@ -317,21 +320,21 @@ def test_a_few_refused_requests_do_not_keep_a_large_checkpoint_from_its_manifest
     assert sum(asked.values()) == 2 * 4
 
 
-def test_a_shard_whose_last_answer_was_lost_is_not_sent_again(
+def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Joining its parts takes some stores longer than a proxy in between waits."""
+    """On some stores, completing a multipart upload takes longer than a proxy's timeout."""
     sent: list[str] = []
     original = URLLib3Session.send
 
     def impatient(self: URLLib3Session, request: Any) -> Any:
-        if request.url.startswith(s3.endpoint):  # uploads of earlier tests may try for ever
+        if request.url.startswith(s3.endpoint):  # uploads of earlier tests may still be retrying
             sent.append(request.method)
         answer = original(self, request)
         joins = request.method == "POST" and "uploadId=" in request.url
         return response(request.url, 504) if joins and answer.status_code == 200 else answer
 
-    monkeypatch.setattr(store, "PART_BACKOFF_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", impatient)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"

@@ -1,4 +1,4 @@
-"""An S3 that answers 503, or not at all, while ranks train: they go on, and what they made meanwhile comes there later."""
+"""Tests that training continues during an S3 outage and that its checkpoints are uploaded afterwards."""
 
 import socket
 from collections.abc import Iterator
@@ -18,17 +18,17 @@ from tests.support.waiting import eventually
 
 @contextmanager
 def silent(port: int) -> Iterator[None]:
-    """Takes connections and says nothing."""
+    """Accept connections on the port without ever responding."""
     with socket.create_server(("127.0.0.1", port)):
         yield
 
 
 @pytest.mark.parametrize(
-    ("trouble", "said"),
+    ("outage", "expected"),
     [(overloaded, "503 SlowDown"), pytest.param(silent, "is unreachable", marks=pytest.mark.soak)],
 )
-async def test_training_goes_on_without_a_store(
-    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, trouble: object, said: str
+async def test_training_continues_during_an_s3_outage(
+    hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, outage: object, expected: str
 ) -> None:
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
     job.pods()
@@ -37,10 +37,10 @@ async def test_training_goes_on_without_a_store(
     job.until(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
     s3.stop()
-    with trouble(s3.port):  # type: ignore[operator]
+    with outage(s3.port):  # type: ignore[operator]
         for step in (5, 8, 11):
             await job.steps(step, step)
-        seen = await job.told(0, f"that the store {said}", lambda r: said in r.upload.message)
+        seen = await job.told(0, f"the upload error: {expected}", lambda r: expected in r.upload.message)
         assert seen.upload.failing_seconds > 0 and seen.upload.waiting_seconds > 0
         await job.steps(14, 14)
     s3.start()
@@ -48,4 +48,4 @@ async def test_training_goes_on_without_a_store(
         "a checkpoint made meanwhile is committed",
         lambda: any(f"manifests/{step}.a1.json" in s3.objects() for step in range(4, 15)),
     )
-    await job.told(0, "that it works again", lambda r: r.upload.failing_seconds == 0)
+    await job.told(0, "uploads recover", lambda r: r.upload.failing_seconds == 0)

@@ -1,4 +1,4 @@
-"""The upload thread against a real S3 server that goes away, and an agent that is restarted before the manifest."""
+"""Tests of the checkpoint uploader against a real S3 server, including outages and agent restarts."""
 
 import itertools
 import shutil
@@ -70,7 +70,7 @@ def filled(folder: Path, data: bytes = DATA) -> MemoryTier:
 
 
 def put_other(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
-    """What slot 1 uploads."""
+    """Upload the shard of slot 1."""
     payload = memoryview(DATA)
     record = ShardRecord(
         rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=compute_checksums(payload)
@@ -82,18 +82,18 @@ def uploaded(tier: MemoryTier) -> Callable[[], bool]:
     return lambda: all(held.upload_finished for held in tier.list_snapshots())
 
 
-async def test_the_pauses_between_tries_grow(
+async def test_upload_retries_back_off(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
 
     def wait(_: Uploader, seconds: float) -> None:
-        if seconds != uploader.IDLE_SECONDS:  # there is nothing to do before it is told of the copy
+        if seconds != uploader.IDLE_SECONDS:  # the uploader idles until it has a context
             pauses.append(seconds)
         time.sleep(0.01)
 
     monkeypatch.setattr(Uploader, "_wait", wait)
-    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # within each of these tries
+    monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
     s3.stop()
     slot_0(run, filled(tmp_path))
     tries = await eventually("9 tries", lambda: pauses[8:] and pauses[:9])
@@ -103,7 +103,7 @@ async def test_the_pauses_between_tries_grow(
     assert all(one <= other for one, other in itertools.pairwise(tries[:4]))
 
 
-def test_a_part_is_tried_again_after_longer_and_longer_and_then_given_up() -> None:
+def test_part_retries_back_off_and_are_limited() -> None:
     pauses = [pause for attempts in range(1, PART_ATTEMPTS) if (pause := compute_backoff_seconds(attempts)) is not None]
     longest = PART_BACKOFF_SECONDS[1]
     assert compute_backoff_seconds(PART_ATTEMPTS) is None and len(pauses) == PART_ATTEMPTS - 1
@@ -111,7 +111,7 @@ def test_a_part_is_tried_again_after_longer_and_longer_and_then_given_up() -> No
 
 
 def looks_of(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
-    """For the shards of a checkpoint: grows with each."""
+    """Return a list that records every try to commit a checkpoint."""
     commit, looks = run.commit, list[CheckpointId]()
 
     def look(checkpoint: CheckpointId, lineage: tuple[Attempt, ...]) -> list[int]:
@@ -122,33 +122,33 @@ def looks_of(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list
     return looks
 
 
-async def test_an_outage_does_not_count_as_waiting(
+async def test_outage_does_not_count_toward_the_shard_timeout(
     s3: Gateway,
     run: CheckpointRepository,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The last checkpoint of a job would be given up for it."""
+    """Otherwise an outage could cost a job its final checkpoint."""
     monkeypatch.setattr(uploader, "BACKOFF_SECONDS", (0.05, 0.1))
     looks = looks_of(run, monkeypatch)
     tier, now = filled(tmp_path), [0.0]
     mine = slot_0(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
-    await eventually("the outage", lambda: "uploads fail" in " ".join(caplog.messages))
+    await eventually("the outage", lambda: "upload failed and will be retried" in " ".join(caplog.messages))
     now[0] = 2 * uploader.SHARD_TIMEOUT_SECONDS
     assert mine.get_state().failing_seconds == now[0]
     s3.start()
-    await eventually("uploads work", lambda: mine.get_state().failing_seconds == 0.0)
+    await eventually("uploads recover", lambda: mine.get_state().failing_seconds == 0.0)
     before = len(looks)
-    await eventually("it has found the other shard missing", lambda: len(looks) > before + 1)
+    await eventually("a commit finds the other shard missing", lambda: len(looks) > before + 1)
     put_other(run)
     await eventually("the manifest", mine.is_done)
     assert mine.get_state().committed == CHECKPOINT, caplog.messages
 
 
-async def test_shards_that_never_come_are_given_up(
+async def test_commit_is_abandoned_after_the_shard_timeout(
     s3: Gateway,
     run: CheckpointRepository,
     tmp_path: Path,
@@ -157,14 +157,14 @@ async def test_shards_that_never_come_are_given_up(
 ) -> None:
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.5)
     mine = slot_0(run, filled(tmp_path))
-    await eventually("that it is given up", mine.is_done)
-    assert "never came" in " ".join(caplog.messages) and mine.get_state().committed is None
+    await eventually("the commit is abandoned", mine.is_done)
+    assert "timed out waiting for the shards" in " ".join(caplog.messages) and mine.get_state().committed is None
 
 
-async def test_where_uploads_are_slow_other_shards_are_waited_for(
+async def test_slow_uploads_extend_the_shard_timeout(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else no checkpoint at all would be committed while one pod has the slowest way to the store."""
+    """Otherwise one pod with a slow connection could prevent every commit."""
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.0)
     put, now = run.put_shard, [0.0]
 
@@ -179,13 +179,13 @@ async def test_where_uploads_are_slow_other_shards_are_waited_for(
     await eventually("the upload of slot 0", uploaded(tier))
     now[0] += 1.0
     before = len(looks)
-    await eventually("it has looked again", lambda: len(looks) > before + 1)
+    await eventually("the commit is retried", lambda: len(looks) > before + 1)
     put_other(run)
     await eventually("the manifest", mine.is_done)
     assert mine.get_state().committed == CHECKPOINT
 
 
-async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
+async def test_restarted_agent_commits_previously_uploaded_shards(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier = filled(tmp_path)
@@ -199,8 +199,8 @@ async def test_a_restarted_agent_commits_what_the_one_before_had_uploaded(
     assert "manifests/20.a1.json" in s3.objects()
 
 
-async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: CheckpointRepository, tmp_path: Path) -> None:
-    """The newer one is uploaded first, and the older one may be the best."""
+async def test_all_complete_checkpoints_are_committed(s3: Gateway, run: CheckpointRepository, tmp_path: Path) -> None:
+    """The newer checkpoint is uploaded first, but the older one may have the best evaluation loss."""
     tier, newer = filled(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
@@ -209,7 +209,7 @@ async def test_of_two_that_are_whole_none_is_left_out(s3: Gateway, run: Checkpoi
     assert {"manifests/20.a1.json", "manifests/30.a1.json"} <= {*s3.objects()}
 
 
-async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
+async def test_corrupt_shard_record_does_not_block_other_commits(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     tier, newer = filled(tmp_path), CheckpointId(30, 1)
@@ -217,14 +217,14 @@ async def test_a_record_that_can_not_be_read_holds_no_other_checkpoint_up(
     for checkpoint in (CHECKPOINT, newer):
         put_other(run, checkpoint)
     (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00001.json").write_text("{")
-    await eventually("the newer one", slot_0(run, tier).is_done)
+    await eventually("the newer commit", slot_0(run, tier).is_done)
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
 
-async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
+async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    """S3 is away: two copies wait for it, and the third would find no buffer until both had been uploaded."""
+    """During an outage, two pending uploads would leave no buffer for a third snapshot."""
     s3.stop()
     tier = filled(tmp_path)
     newer = CheckpointId(30, 1)
@@ -241,25 +241,25 @@ async def test_older_copies_give_way_to_the_one_that_all_went_on_from(
 async def test_only_a_confirmed_attempt_deletes(
     confirmed_seconds_ago: float, stays: bool, s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    """One that the operator has not spoken to for a while may have been replaced."""
+    """An attempt without a recent directive may have been superseded."""
     tier, lineage = filled(tmp_path), (attempt_link(1),)
     mine = slot_0(run, tier)
     orders = UploadContext(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
     mine.set_context(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
     put_other(run)
-    await eventually("the first", mine.is_done)
-    for step in (30, 40, 50):  # the third makes the first superfluous; it is gone before the fourth is uploaded
+    await eventually("the first commit", mine.is_done)
+    for step in (30, 40, 50):  # step 40 expires step 20, which is deleted before step 50 is uploaded
         assert tier.write(CheckpointId(step, 1), persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
         put_other(run, CheckpointId(step, 1))
         mine.wake()
-        await eventually("the next one", mine.is_done)
+        await eventually("the next commit", mine.is_done)
     assert ("manifests/20.a1.json" in s3.objects()) == stays
 
 
-async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
+async def test_uploads_have_priority_over_deletions(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After `keep` was lowered there may be hundreds of checkpoints, with a shard of each rank."""
+    """Lowering `keep` can expire hundreds of checkpoints, each with one shard per rank."""
     tier, delete = filled(tmp_path), Store.delete
     link, next_one = attempt_link(1), CheckpointId(30, 1)
     for step in (1, 2, 3, 4):
@@ -278,14 +278,14 @@ async def test_what_waits_for_its_upload_goes_before_what_is_deleted(
     )
     mine.set_context(orders)
     put_other(run)
-    await eventually("all that is old is gone", lambda: run.list_checkpoints() == [CHECKPOINT, next_one])
+    await eventually("the expired checkpoints are deleted", lambda: run.list_checkpoints() == [CHECKPOINT, next_one])
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
 async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    """It has the parts that are on their way, and a little for the next one and their checksums."""
+    """An upload holds only the parts in flight, plus some overhead."""
     at_once_bytes = MAX_CONCURRENT_PARTS * PART_BYTES
     tier = filled(tmp_path, bytes(2 * at_once_bytes))
     tracemalloc.start()
@@ -300,7 +300,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     shutil.rmtree(tmp_path)  # pytest would keep it
 
 
-async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
+async def test_memory_only_snapshot_is_uploaded_on_request(
     run: CheckpointRepository, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     tier = MemoryTier(tmp_path / "rank-0", 0, WORLD)
@@ -317,30 +317,28 @@ async def test_a_copy_made_for_restarts_alone_is_uploaded_when_it_is_asked_for(
         True
     ]
     mine.request_upload(CHECKPOINT)
-    assert mine.is_done() and sum("has to go" in one for one in caplog.messages) == 1
+    assert mine.is_done() and sum("is terminating" in one for one in caplog.messages) == 1
     newer = CheckpointId(30, 1)
     assert all(tier.write(newer, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA)) for _ in range(3))
-    assert not tier.upload_pending(), "what is written over it is not wanted"
+    assert not tier.upload_pending(), "a reused buffer does not inherit the upload request"
 
 
 WENT_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Skip(first=1, end=9),))
 
 
-async def test_an_attempt_that_went_back_is_recorded_before_it_commits_anything(
-    run: CheckpointRepository, tmp_path: Path
-) -> None:
-    """A job that is applied anew meanwhile would go on from what was given up."""
+async def test_rollback_is_recorded_before_the_first_commit(run: CheckpointRepository, tmp_path: Path) -> None:
+    """Otherwise a recreated job would resume from a checkpoint that was rolled back."""
     mine = slot_0(run, filled(tmp_path))
     put_other(run)
     await eventually("the manifest", mine.is_done)
     mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
-    await eventually("it is recorded", lambda: run.list_attempts() == [attempt_link(1), WENT_BACK])
+    await eventually("the rollback is recorded", lambda: run.list_attempts() == [attempt_link(1), WENT_BACK])
 
 
-async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
+async def test_rollback_is_not_recorded_without_checkpoints(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Checkpoints would seem to be lost, and a job that is applied anew would not begin."""
+    """The record would suggest that checkpoints were lost, and a recreated job would refuse to start."""
     passes: list[bool] = []
     upload_next = Uploader._upload_next
 
@@ -352,14 +350,14 @@ async def test_where_no_checkpoint_was_given_up_nothing_is_recorded(
     mine = slot_0(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
     mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
     seen = len(passes)
-    await eventually("it has looked", lambda: len(passes) > seen + 1)
+    await eventually("a full iteration of the uploader", lambda: len(passes) > seen + 1)
     assert run.list_attempts() == []
 
 
-async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
+async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else it would stay the newest, and no neighbour would be offered another."""
+    """Otherwise it would remain the newest snapshot, and no other would be offered to the peer."""
     begun, ends = threading.Event(), threading.Event()
 
     def fails(*_: object) -> None:
@@ -370,9 +368,9 @@ async def test_a_copy_of_a_dead_branch_goes_however_its_upload_ends(
     monkeypatch.setattr(run, "put_shard", fails)
     tier = filled(tmp_path)
     mine = slot_0(run, tier)
-    await eventually("its upload begins", begun.is_set)
+    await eventually("the upload starts", begun.is_set)
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(10, 1)))
     mine.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
-    assert not tier.discard(CHECKPOINT), "it is being read"
+    assert not tier.discard(CHECKPOINT), "the upload pins the snapshot"
     ends.set()
-    await eventually("it is gone", lambda: tier.list_snapshots() == [])
+    await eventually("the snapshot is discarded", lambda: tier.list_snapshots() == [])

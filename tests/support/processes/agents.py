@@ -23,8 +23,8 @@ from tests.support.waiting import eventually
 RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
 ONLY_NEWS = (
-    "import os\nfrom ciuic_trainer.agent import beginning, hub_client, serving\n"
-    "hub_client.REPORT_INTERVAL_SECONDS = 3600.0\nserving.main(beginning.begin(os.environ))\n"
+    "import os\nfrom ciuic_trainer.agent import bootstrap, main, operator_client\n"
+    "operator_client.REPORT_INTERVAL_SECONDS = 3600.0\nmain.main(bootstrap.set_up_agent(os.environ))\n"
 )
 """An agent that reports what is worth telling at once, and nothing else: what it tells was not found by the way."""
 

@@ -1,4 +1,4 @@
-"""Reading what torch has recorded in a rank."""
+"""Tests of reading PyTorch's flight recorder dumps."""
 
 import json
 from pathlib import Path
@@ -8,8 +8,8 @@ from ciuic_api.wire.messages import Collective
 from ciuic_trainer.ipc import flight_recorder
 
 
-def test_a_rank_may_be_in_many_groups() -> None:
-    """With tensor, expert, context and pipeline parallelism in some twenty."""
+def test_report_covers_all_process_groups() -> None:
+    """With tensor, expert, context and pipeline parallelism, a rank can be in about twenty groups."""
     calls = [
         Collective(group=f"nccl:{group}", number=turn, operation="all_reduce", completed=True)
         for turn in range(3)
@@ -18,8 +18,8 @@ def test_a_rank_may_be_in_many_groups() -> None:
     assert {call.group for call in flight_recorder.select_for_report(calls, ranks=8)} == {call.group for call in calls}
 
 
-def test_each_backend_of_a_group_counts_for_itself(tmp_path: Path) -> None:
-    """torch's default group has gloo for the CPU and NCCL for GPUs, and a dump of each."""
+def test_backends_of_one_group_are_tracked_separately(tmp_path: Path) -> None:
+    """PyTorch's default group uses Gloo for CPUs and NCCL for GPUs, with a dump for each."""
 
     def dump(name: str, *numbers: int) -> str:
         entries: list[dict[str, Any]] = [

@@ -1,4 +1,4 @@
-"""The sentence that says why a rank ended, from its last lines."""
+"""Tests of deriving the cause of a rank's exit from its last log lines and the cgroup counters."""
 
 from pathlib import Path
 
@@ -20,11 +20,11 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
         (
             1,
             ["step 3", "ValueError: the rate is negative: -3"],
-            "ended with exit code 1: ValueError: the rate is negative: -3",
+            "exited with code 1: ValueError: the rate is negative: -3",
         ),
-        (1, ["torch.OutOfMemoryError: no room", LEAK], "ended with exit code 1: torch.OutOfMemoryError: no room"),
-        (1, [f"rank 0: {MISSING}", LEAK], f"ended with exit code 1: {MISSING}"),
-        (2, ["own.py: error: --steps is missing", ""], "ended with exit code 2: own.py: error: --steps is missing"),
+        (1, ["torch.OutOfMemoryError: no room", LEAK], "exited with code 1: torch.OutOfMemoryError: no room"),
+        (1, [f"rank 0: {MISSING}", LEAK], f"exited with code 1: {MISSING}"),
+        (2, ["own.py: error: --steps is missing", ""], "exited with code 2: own.py: error: --steps is missing"),
         (-9, ["step 4 | loss 4.1"], "was killed by SIGKILL"),
         (-11, ["ValueError: earlier"], "was killed by SIGSEGV: ValueError: earlier"),
         (
@@ -34,13 +34,13 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
                 "[rank0]: ValueError: bad",
                 "[rank0]:[W1217 c10d] destroy_process_group() was not called",
             ],
-            "ended with exit code 1: ValueError: bad",
+            "exited with code 1: ValueError: bad",
         ),
-        (1, ["\x1b[1;31mValueError\x1b[0m: red"], "ended with exit code 1: ValueError: red"),
-        (1, ["ValueError: a\x00b\x1bc\u202ed"], "ended with exit code 1: ValueError: a\ufffdb\ufffdc\ufffdd"),
-        (1, [], "ended with exit code 1"),
-        (1, ["ValueError: bad", *["wandb: loss 2.9"] * 40], "ended with exit code 1: ValueError: bad"),
-        (1, ["ValueError: caught", *["step"] * 40, "gave up"], "ended with exit code 1: gave up"),
+        (1, ["\x1b[1;31mValueError\x1b[0m: red"], "exited with code 1: ValueError: red"),
+        (1, ["ValueError: a\x00b\x1bc\u202ed"], "exited with code 1: ValueError: a\ufffdb\ufffdc\ufffdd"),
+        (1, [], "exited with code 1"),
+        (1, ["ValueError: bad", *["wandb: loss 2.9"] * 40], "exited with code 1: ValueError: bad"),
+        (1, ["ValueError: caught", *["step"] * 40, "gave up"], "exited with code 1: gave up"),
         (
             1,
             [
@@ -51,19 +51,19 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
                 '  File "own.py", line 4, in __del__',
                 "AttributeError: 'Reader' object has no attribute 'file'",
             ],
-            "ended with exit code 1: KeyError: 'labels'",
+            "exited with code 1: KeyError: 'labels'",
         ),
         (
             1,
             ["  raise", "KeyError: 'x'", *IN_A_THREAD, "During handling of the above exception", *IN_A_THREAD[1:]],
-            "ended with exit code 1: KeyError: 'x'",
+            "exited with code 1: KeyError: 'x'",
         ),
         (
             1,
-            ["  connect()", "OSError: told of", "step 4", "ValueError: bad"],
-            "ended with exit code 1: ValueError: bad",
+            ["  connect()", "OSError: handled", "step 4", "ValueError: bad"],
+            "exited with code 1: ValueError: bad",
         ),
-        (1, ["OSError: no cache yet, it is made", *IN_A_THREAD], "ended with exit code 1: MemoryError"),
+        (1, ["OSError: no cache yet, it is made", *IN_A_THREAD], "exited with code 1: MemoryError"),
         (
             -6,
             [
@@ -91,18 +91,18 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
         ),
     ],
 )
-def test_the_cause(exit_code: int, lines: list[str], message: str) -> None:
+def test_message_names_the_fatal_error(exit_code: int, lines: list[str], message: str) -> None:
     assert describe_failure(0, exit_code, lines, 0.0).message == f"rank 0 {message}"
 
 
-def test_equal_failures_are_equal_whatever_their_temporary_files_are_called() -> None:
+def test_fingerprint_ignores_temporary_file_names() -> None:
     one, other = (
         describe_failure(0, 1, [f"OSError: 7: '/tmp/{name}/x.c'"], 0.0) for name in ("tmpk3zqv_8w", "tmpab0_dlk9")
     )
     assert one.fingerprint == other.fingerprint == "OSError: #: '/tmp/#/x.c'"
 
 
-def test_what_the_kernel_killed_for_memory_says_so() -> None:
+def test_oom_kill_is_named_as_the_cause() -> None:
     before, after = MemoryStats(1, 300 << 20), MemoryStats(2, 300 << 20)
     assert detect_oom_kill(before, before) is None
     killed = detect_oom_kill(before, after)
@@ -121,7 +121,7 @@ def test_what_the_kernel_killed_for_memory_says_so() -> None:
         (0, "at the container's limit of 64.0 GiB; raise limits.memory"),
     ],
 )
-def test_a_container_far_from_its_limit_was_not_killed_for_it(peak_gib: int, where: str) -> None:
+def test_oom_kill_far_below_the_limit_is_attributed_to_the_node(peak_gib: int, where: str) -> None:
     after = MemoryStats(1, 64 << 30, peak_bytes=peak_gib << 30)
     failure = describe_failure(0, -9, [], 0.0, detect_oom_kill(MemoryStats(0, 64 << 30), after))
     assert failure.cause.startswith(f"out of memory {where}")
@@ -147,11 +147,11 @@ def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
     assert read_memory_stats(tmp_path) == MemoryStats(4, 1 << 30, used_bytes=400, peak_bytes=1000, stalled=0.025)
 
 
-def test_a_privileged_container_is_known_among_its_node_s_groups(tmp_path: Path) -> None:
-    """With version 2 it sees them all, from the top."""
+def test_privileged_container_finds_its_own_cgroup(tmp_path: Path) -> None:
+    """With cgroup v2, a privileged container sees the node's whole hierarchy."""
     groups, mine = tmp_path / "cgroup", tmp_path / "kubepods/pod1/container"
     groups.write_text("0::/kubepods/pod1/container\n")
-    assert find_own_cgroup(tmp_path, groups) == tmp_path, "another container sees its own at the top"
+    assert find_own_cgroup(tmp_path, groups) == tmp_path, "an unprivileged container sees its own cgroup at the root"
     mine.mkdir(parents=True)
     (mine / "memory.events").write_text("oom_kill 1\n")
     assert find_own_cgroup(tmp_path, groups) == mine

@@ -1,4 +1,4 @@
-"""Which commands are forked, and what the fork server imports for them."""
+"""Tests of which commands can be forked and which imports are preloaded for them."""
 
 import os
 import sys
@@ -53,7 +53,7 @@ def test_a_local_module_with_a_known_name_is_user_code(tmp_path: Path, file: str
     assert find_preload(tmp_path / "train.py", {"PYTHONPATH": str(tmp_path / "lib")}).names == ()
 
 
-def test_programs_of_this_python(tmp_path: Path) -> None:
+def test_script_and_module_commands_are_parsed(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.touch()
     name = Path(sys.executable).name
@@ -76,17 +76,17 @@ def test_programs_of_this_python(tmp_path: Path) -> None:
         ("no-such-program",),
     ],
 )
-def test_what_is_not_forked(command: tuple[str, ...]) -> None:
+def test_unsupported_commands_are_not_forked(command: tuple[str, ...]) -> None:
     assert parse_command(command, f"{HERE}:{os.defpath}") is None
 
 
 def test_another_python_is_not_forked(tmp_path: Path) -> None:
-    """Of the same program, but with other packages: a virtual environment is known by where its python lies."""
+    """The interpreter's location selects the virtual environment, so a symlink may see different packages."""
     (tmp_path / "python").symlink_to(sys.executable)
     assert parse_command(("python", __file__), str(tmp_path)) is None
 
 
-def test_what_is_imported_for_a_job(tmp_path: Path) -> None:
+def test_only_python_scripts_have_preloaded_imports(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\n")
     assert plan_preload(("python", str(script)), {"PATH": HERE}).names == ("torch",)

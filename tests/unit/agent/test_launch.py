@@ -1,4 +1,4 @@
-"""What a rank finds in its environment of the container's."""
+"""Tests of the environment and rendezvous socket with which ranks are started."""
 
 import os
 import socket
@@ -23,7 +23,7 @@ def environ(folder: Path, store: StoreConfig | None) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("store", [None, StoreConfig(bucket="b", prefix="p")])
-def test_the_stores_credentials_are_the_agents_alone(tmp_path: Path, store: StoreConfig | None) -> None:
+def test_store_credentials_are_hidden_from_ranks(tmp_path: Path, store: StoreConfig | None) -> None:
     found = environ(tmp_path, store)
     kept = {name: value for name, value in found.items() if name in GIVEN}
     hidden = set() if store is None else {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
@@ -31,15 +31,15 @@ def test_the_stores_credentials_are_the_agents_alone(tmp_path: Path, store: Stor
     assert "CIUIC_AGENT_CONFIG" not in found
 
 
-def test_a_rank_knows_what_checkpoints_take_of_the_containers_memory(tmp_path: Path) -> None:
+def test_ranks_receive_the_memory_tier_size(tmp_path: Path) -> None:
     config = agent_config(memory_tier_bytes=3 << 30, ranks_per_node=2)
     launch = Launcher(config, {}, tmp_path, tmp_path / "scratch")
     starts = launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
     assert [RankEnv.from_environ(start.environ).memory_tier_bytes for start in starts] == [3 << 30] * 2
 
 
-def test_a_rank_that_gets_stuck_in_its_imports_is_seen_to_stand_still(tmp_path: Path) -> None:
-    """A script of one's own may never say where it is: that is no standstill."""
+def test_progress_record_is_initialized_only_for_the_built_in_trainer(tmp_path: Path) -> None:
+    """This exposes a hang during imports. A custom script may never report progress, which is not a stall."""
     seen = []
     for name, changes in (("trainer", {"training": {}}), ("script", {"training": None, "command": ("true",)})):
         launch = Launcher(agent_config(**changes), {}, tmp_path / name, tmp_path / f"{name}-scratch")
@@ -49,7 +49,7 @@ def test_a_rank_that_gets_stuck_in_its_imports_is_seen_to_stand_still(tmp_path: 
     assert seen[1] is None
 
 
-def test_a_script_listens_itself_where_its_ranks_meet(tmp_path: Path) -> None:
+def test_rendezvous_port_is_left_free_for_a_custom_script(tmp_path: Path) -> None:
     launch = Launcher(agent_config(training=None, command=("true",)), {}, tmp_path, tmp_path / "scratch")
     place = launch.open_rendezvous()
     host, _, port = place.partition(":")
@@ -57,14 +57,14 @@ def test_a_script_listens_itself_where_its_ranks_meet(tmp_path: Path) -> None:
         assert launch.get_listener_fd(place) is None
 
 
-def test_a_place_that_an_earlier_agent_chose_is_not_this_ones(tmp_path: Path) -> None:
+def test_listener_is_not_used_for_another_rendezvous_port(tmp_path: Path) -> None:
     launch = Launcher(agent_config(training={}), {}, tmp_path, tmp_path / "scratch")
     assert launch.get_listener_fd(launch.open_rendezvous()) is not None
     assert launch.get_listener_fd("127.0.0.1:1") is None
 
 
-def test_gloo_meets_where_the_pods_address_is(tmp_path: Path) -> None:
-    """In the network of a node its name often stands for 127.0.1.1."""
+def test_gloo_uses_the_interface_with_the_pod_address(tmp_path: Path) -> None:
+    """With host networking, the host name often resolves to 127.0.1.1."""
     config = agent_config()
     own = GIVEN | {"CIUIC_POD_IP": "127.0.0.1"}
     assert Launcher(config, own, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "lo"
@@ -73,7 +73,7 @@ def test_gloo_meets_where_the_pods_address_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("files", "most"),
+    ("files", "expected"),
     [
         ({"cpu.max": "150000 100000\n"}, 2),
         ({"cpu.max": "max 100000\n"}, 64),
@@ -83,16 +83,16 @@ def test_gloo_meets_where_the_pods_address_is(tmp_path: Path) -> None:
     ],
 )
 def test_threads_fit_the_containers_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], most: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], expected: int
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert count_usable_cpus(tmp_path) == most
+    assert count_usable_cpus(tmp_path) == expected
 
 
-def test_the_trainer_keeps_its_memory_in_segments_that_grow_and_a_script_has_its_own_way(tmp_path: Path) -> None:
+def test_expandable_segments_are_the_default_only_for_the_built_in_trainer(tmp_path: Path) -> None:
     name = "PYTORCH_CUDA_ALLOC_CONF"
     trainer = Launcher(agent_config(), {}, tmp_path, tmp_path)
     assert trainer.build_environ()[name] == "expandable_segments:True"

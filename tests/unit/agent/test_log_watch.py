@@ -1,4 +1,4 @@
-"""Lines of ranks against patterns, in a time that stands still until it is moved."""
+"""Tests of log rule matching, with a fake clock."""
 
 import pytest
 
@@ -28,8 +28,8 @@ def ranks() -> Watched:
     return Watched()
 
 
-def test_a_line_is_told_once_with_who_said_it_first(ranks: Watched) -> None:
-    assert list(ranks.seen()) == ["beats"], "of what is not waited for nothing is told until it comes"
+def test_first_match_is_reported_once_with_its_rank(ranks: Watched) -> None:
+    assert list(ranks.seen()) == ["beats"], "error rules are reported only after a match"
     ranks.watch.match_line(3, "12:00 CUDA error: unspecified launch failure", is_complete=True)
     ranks.now += 2
     ranks.watch.match_line(1, "CUDA error: again", is_complete=True)
@@ -39,7 +39,7 @@ def test_a_line_is_told_once_with_who_said_it_first(ranks: Watched) -> None:
     assert list(ranks.watch.list_matched()) == [("fatal", False)]
 
 
-def test_what_is_waited_for(ranks: Watched) -> None:
+def test_expected_output_is_tracked_until_the_stop_pattern(ranks: Watched) -> None:
     ranks.now += 5
     assert ranks.seen()["beats"] == LogObservation(name="beats", pattern=BEATS.pattern, watched_seconds=5.0)
     ranks.watch.match_line(0, "step 1", is_complete=True)
@@ -49,8 +49,8 @@ def test_what_is_waited_for(ranks: Watched) -> None:
     assert ranks.seen()["beats"].stopped and ranks.told == 2
 
 
-def test_a_line_without_an_end_is_what_was_waited_for_and_no_fault(ranks: Watched) -> None:
-    """It may be the first half of another word."""
+def test_incomplete_line_matches_only_expected_output(ranks: Watched) -> None:
+    """The rest of the line could change whether an error or stop pattern matches."""
     ranks.watch.match_line(0, "CUDA error: no", is_complete=False)
     for begun in ("done", "step 1 ..."):
         ranks.watch.match_line(0, begun, is_complete=False)
@@ -58,7 +58,7 @@ def test_a_line_without_an_end_is_what_was_waited_for_and_no_fault(ranks: Watche
     assert (found.name, found.seen_seconds_ago, found.stopped) == ("beats", 0.0, False)
 
 
-def test_another_attempt_begins_anew(ranks: Watched) -> None:
+def test_new_attempt_clears_matches(ranks: Watched) -> None:
     ranks.watch.match_line(0, "step 1", is_complete=True)
     ranks.watch.match_line(0, "CUDA error: x", is_complete=True)
     ranks.now += 9
@@ -72,18 +72,18 @@ def test_rules_may_change_while_ranks_run(ranks: Watched) -> None:
     ranks.now += 4
     ranks.watch.set_rules((FATAL, LogPattern(name="beats", pattern="^epoch", report_absence=True)))
     found = ranks.seen()
-    assert found["fatal"].first_seconds_ago == 4.0, "what has not changed goes on"
+    assert found["fatal"].first_seconds_ago == 4.0, "an unchanged rule keeps its history"
     assert found["beats"] == LogObservation(name="beats", pattern="^epoch", watched_seconds=0.0)
     ranks.watch.set_rules(())
     assert ranks.seen() == {}
     ranks.watch.match_line(0, "CUDA error: x", is_complete=True)
 
 
-def test_an_expression_that_is_none_is_said_and_the_others_are_followed(
+def test_invalid_pattern_is_logged_and_other_rules_still_apply(
     ranks: Watched, caplog: pytest.LogCaptureFixture
 ) -> None:
     ranks.watch.set_rules((LogPattern(name="bad", pattern="("), FATAL))
-    assert len(caplog.messages) == 1 and caplog.messages[0].startswith("log rule bad is not followed: ")
+    assert len(caplog.messages) == 1 and caplog.messages[0].startswith("ignoring invalid log rule bad: ")
     ranks.watch.match_line(0, "CUDA error: x", is_complete=True)
     assert list(ranks.seen()) == ["fatal"]
 

@@ -1,4 +1,4 @@
-"""What an agent says of the interface that a job names."""
+"""Tests of the preflight check for the job's network interface."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ INTERFACES = {
     "ib2": ("0x1003\n", "lowerlayerdown\n"),
     "lo": ("0x9\n", "unknown\n"),
 }
-"""Flags and state as the kernel writes them: the last bit says that it is switched on, not that a cable is in it."""
+"""The flags and state of each interface in sysfs. The lowest flag bit means enabled, which does not imply a link."""
 
 
 @pytest.fixture
@@ -21,25 +21,29 @@ def network(tmp_path: Path) -> Path:
         (tmp_path / name).mkdir()
         (tmp_path / name / "flags").write_text(flags)
         (tmp_path / name / "operstate").write_text(state)
-    (tmp_path / "bonding_masters").write_text("\n")  # in each pod of a node that has loaded the module
+    (tmp_path / "bonding_masters").write_text("\n")  # present in every pod if the node has loaded the bonding module
     return tmp_path
 
 
 @pytest.mark.parametrize(
-    ("interface", "code", "sentence"),
+    ("interface", "code", "expected"),
     [
-        ("ib0", "InterfaceDown", "network.interface ib0 is down; up are eth0, lo; delete the job"),
-        ("ib2", "InterfaceDown", "network.interface ib2 is down; up are eth0, lo; delete the job"),
-        ("ib1", "InterfaceMissing", "network.interface ib1 does not exist in the pod; there are eth0, ib0, ib2, lo; "),
+        ("ib0", "InterfaceDown", "network.interface ib0 is down; interfaces that are up: eth0, lo; delete the job"),
+        ("ib2", "InterfaceDown", "network.interface ib2 is down; interfaces that are up: eth0, lo; delete the job"),
+        (
+            "ib1",
+            "InterfaceMissing",
+            "network.interface ib1 does not exist in the pod; available interfaces: eth0, ib0, ib2, lo; ",
+        ),
     ],
 )
-def test_an_interface_of_no_use_is_named_beside_the_others(
-    network: Path, interface: str, code: str, sentence: str
+def test_unusable_interface_is_reported_with_alternatives(
+    network: Path, interface: str, code: str, expected: str
 ) -> None:
     problem = preflight.run_checks(interface, network).problems[0]
-    assert problem.code == code and problem.full_message.startswith(sentence)
+    assert problem.code == code and problem.full_message.startswith(expected)
 
 
-def test_one_that_is_up_and_none_at_all_are_no_problem(network: Path) -> None:
+def test_working_or_unset_interface_passes(network: Path) -> None:
     codes = [problem.code for name in ("eth0", None) for problem in preflight.run_checks(name, network).problems]
     assert not [code for code in codes if code.startswith("Interface")]

@@ -1,4 +1,4 @@
-"""How far the output of a rank is read, with the reader at whatever place."""
+"""Tests of tracking how much of a rank's output has been processed."""
 
 import os
 import threading
@@ -8,7 +8,7 @@ from ciuic_trainer.agent.ranks.output import RankOutput, render_line
 from tests.support.waiting import eventually
 
 
-def test_a_reader_may_take_any_time_for_the_last_lines() -> None:
+def test_output_counts_as_processed_only_after_the_last_line() -> None:
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"Traceback\nKeyError")
@@ -16,11 +16,11 @@ def test_a_reader_may_take_any_time_for_the_last_lines() -> None:
     count, lines = output.count_written_bytes(), output.read_lines()
     assert count == len(b"Traceback\nKeyError") and not output.has_processed(count)
     for line in (b"Traceback", b"KeyError"):
-        assert next(lines) == line and not output.has_processed(count), "it is not done with this one"
+        assert next(lines) == line and not output.has_processed(count), "the line is still being processed"
     assert list(lines) == [] and output.has_processed(count) and output.count_written_bytes() == count
 
 
-def test_what_another_process_prints_on_is_not_waited_for() -> None:
+def test_later_output_of_an_orphan_is_not_awaited() -> None:
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"KeyError\n")
@@ -34,7 +34,7 @@ def test_what_another_process_prints_on_is_not_waited_for() -> None:
     assert list(lines) == []
 
 
-async def test_nor_is_the_end_of_a_line_that_another_process_holds_open() -> None:
+async def test_incomplete_line_counts_as_processed_while_the_pipe_is_open() -> None:
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"17 %")
@@ -45,8 +45,8 @@ async def test_nor_is_the_end_of_a_line_that_another_process_holds_open() -> Non
     thread.join()
 
 
-async def test_a_progress_bar_is_told_before_its_line_ends() -> None:
-    """That may be at the end of an epoch, and log rules wait for less."""
+async def test_progress_bar_is_delivered_before_its_line_ends() -> None:
+    """The line may last a whole epoch, which is longer than log rules wait."""
     reader, writer = os.pipe()
     bars: list[str] = []
     thread = threading.Thread(
@@ -55,6 +55,6 @@ async def test_a_progress_bar_is_told_before_its_line_ends() -> None:
     thread.start()
     for step in range(3):
         os.write(writer, b"\r %d/100" % step)
-        await eventually("it is told", partial(bars.__contains__, f" {step}/100"))
+        await eventually("the update is delivered", partial(bars.__contains__, f" {step}/100"))
     os.close(writer)
     thread.join()

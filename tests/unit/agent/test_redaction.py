@@ -12,8 +12,7 @@ from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
 from ciuic_trainer.agent import main
 from ciuic_trainer.agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
-from ciuic_trainer.storage import credentials as store_keys
-from ciuic_trainer.storage import s3
+from ciuic_trainer.storage import credentials, s3
 from ciuic_trainer.system import redaction
 from ciuic_trainer.system.redaction import redact, redact_bytes, redact_report, register_secret
 
@@ -113,16 +112,16 @@ def mount_store_keys(directory: Path, version: str) -> None:
     (directory / version).mkdir()
     (directory / version / "AWS_ACCESS_KEY_ID").write_text(f"{version}-access-key-id")
     (directory / version / "AWS_SECRET_ACCESS_KEY").write_text(f"{version}-secret")
-    (directory / store_keys.DATA_SYMLINK).unlink(missing_ok=True)
-    (directory / store_keys.DATA_SYMLINK).symlink_to(version)
+    (directory / credentials.DATA_SYMLINK).unlink(missing_ok=True)
+    (directory / credentials.DATA_SYMLINK).symlink_to(version)
 
 
 def test_rotated_store_keys_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
-    credentials = store_keys.create_session().get_credentials()
+    keys = credentials.create_session().get_credentials()
     mount_store_keys(tmp_path, "new")
-    credentials.get_frozen_credentials()
+    keys.get_frozen_credentials()
     assert redact("old-secret new-secret new-access-key-id") == "*** *** ***"
 
 
@@ -135,7 +134,7 @@ def test_short_access_key_ids_are_not_masked(
     monkeypatch.setenv(STORE_KEYS_ENV, str(tmp_path))
     mount_store_keys(tmp_path, "old")
     (tmp_path / "old/AWS_ACCESS_KEY_ID").write_text(key_id)
-    store_keys.create_session().get_credentials()
+    credentials.create_session().get_credentials()
     assert redact(f"{key_id} old-secret") == f"{expected} ***"
 
 

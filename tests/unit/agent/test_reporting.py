@@ -1,4 +1,4 @@
-"""How far ranks have come since their start, which is told at once."""
+"""Tests of the startup stage that the agent derives from the ranks' progress."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,7 +8,7 @@ from ciuic_trainer.ipc import progress
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
 
-def test_the_rank_that_is_the_furthest_behind_counts(tmp_path: Path) -> None:
+def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:
     files = [tmp_path / str(number) for number in range(2)]
     for file in files:
         progress.create(file)
@@ -30,7 +30,7 @@ def test_the_rank_that_is_the_furthest_behind_counts(tmp_path: Path) -> None:
     assert seen == [StartupStage.LOADING] * 5 + [StartupStage.FIRST_STEP] + [StartupStage.TRAINING] * 2
 
 
-def test_a_script_that_says_nothing_is_not_waited_for(tmp_path: Path) -> None:
+def test_script_without_progress_reports_counts_as_training(tmp_path: Path) -> None:
     progress.create(tmp_path / "rank")
     reader = ProgressReader(tmp_path / "rank")
     assert find_startup_stage([reader], 0) is StartupStage.TRAINING

@@ -1,4 +1,4 @@
-"""What is told of a restore that can not be had now."""
+"""Tests of how delayed checkpoint restores are reported."""
 
 import threading
 import time
@@ -13,7 +13,7 @@ from ciuic_trainer.storage.s3 import StoreUnreachableError
 from tests.support.waiting import eventually
 
 
-async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes: list[Exception | None] = [StoreUnreachableError("bucket b does not answer")]
     monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: outcomes[0])
     monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.0)
@@ -21,22 +21,22 @@ async def test_who_waits_for_a_checkpoint_says_since_when_and_why(monkeypatch: p
         restore = Restorer(None, threads, lambda: None)
         assert restore.get_delay(time.monotonic()) is None
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
-        await eventually("it waits", lambda: restore.get_delay(time.monotonic()) is not None)
+        await eventually("the restore is delayed", lambda: restore.get_delay(time.monotonic()) is not None)
         waits = restore.get_delay(time.monotonic() + 90.0)
         assert waits is not None and waits.seconds >= 90.0 and restore.checkpoint_failure is None
-        assert waits.message == "checkpoint 10.a1 is waited for; the last try ended with: bucket b does not answer"
+        assert waits.message == "waiting for checkpoint 10.a1; last error: bucket b does not answer"
         outcomes[0] = None
 
         def is_restored() -> bool:
             restore.start(CheckpointId(10, 1), {}, lambda: True, None)
             return restore.restored is not None
 
-        await eventually("it is there", is_restored)
+        await eventually("the restore finishes", is_restored)
         assert restore.get_delay(time.monotonic()) is None
 
 
-async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pods beside it wait, and nobody would know for whom."""
+async def test_slow_restore_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise users could not tell which pod the others are waiting for."""
     arrived = threading.Event()
     monkeypatch.setattr(pod_tier, "fetch_checkpoint", lambda *_: (arrived.wait(60), None)[1])
     with ThreadPoolExecutor(1) as threads:
@@ -44,7 +44,7 @@ async def test_who_fetches_for_long_says_so(monkeypatch: pytest.MonkeyPatch) -> 
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         assert restore.get_delay(time.monotonic() + 590.0) is None
         waits = restore.get_delay(time.monotonic() + 610.0)
-        assert waits is not None and waits.seconds >= 600.0 and "still on its way" in waits.message
+        assert waits is not None and waits.seconds >= 600.0 and "still being loaded" in waits.message
         arrived.set()
-        await eventually("it is there", lambda: restore.restored is not None)
+        await eventually("the restore finishes", lambda: restore.restored is not None)
         assert restore.get_delay(time.monotonic() + 610.0) is None

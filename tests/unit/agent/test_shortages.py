@@ -1,4 +1,4 @@
-"""When a pod says that memory or disk runs out, in which words, and when that is over."""
+"""Tests of the thresholds and messages of resource pressure warnings."""
 
 from dataclasses import replace
 
@@ -19,46 +19,46 @@ def volume(path: str, free: float, size: float = 100.0, of_node: bool = False) -
 
 
 @pytest.mark.parametrize(
-    "found",
+    "resources",
     [
         (MemoryStats(limit_bytes=None, used_bytes=900 * GIB),),
         (MemoryStats(limit_bytes=100 * GIB, used_bytes=94 * GIB, stalled=0.05),),
         (MemoryStats(), volume("/data", 6), volume("/", 13, of_node=True), volume("/archive", 400, 90_000)),
     ],
-    ids=["no limit", "near enough", "volumes with room"],
+    ids=["no-limit", "below-threshold", "volumes-with-space"],
 )
-def test_nothing_is_short(found: tuple[MemoryStats, *tuple[Volume, ...]]) -> None:
-    assert short(*found) == ()
+def test_sufficient_resources_raise_no_warning(resources: tuple[MemoryStats, *tuple[Volume, ...]]) -> None:
+    assert short(*resources) == ()
 
 
-def test_each_sentence_has_the_value_and_the_remedy() -> None:
+def test_warnings_include_the_value_and_a_remedy() -> None:
     memory = MemoryStats(limit_bytes=64 * GIB, used_bytes=62 * GIB, stalled=0.3)
     found = short(memory, volume("/", 11, of_node=True), volume("/dev/shm", 0.01, 1.0), volume("/out", 4))
     assert found == (
-        "uses 62.0 GiB of 64.0 GiB of memory and is killed at the limit; raise limits.memory of the trainer container in"
+        "uses 62.0 GiB of 64.0 GiB of memory and will be killed at the limit; raise limits.memory of the trainer container in"
         " spec.podTemplate",
-        "did nothing for 30% of the last minute but wait for memory; raise limits.memory of the trainer container in"
+        "was stalled waiting for memory for 30% of the last minute; raise limits.memory of the trainer container in"
         " spec.podTemplate",
-        "has 11.0 GiB of 100.0 GiB left on its node's disk, where the kubelet ends pods at a tenth; make room there",
+        "has 11.0 GiB of 100.0 GiB left on its node's disk, and the kubelet evicts pods below 10%; free disk space",
         "has 10 MiB of 1.0 GiB left in /dev/shm; raise memory.shm",
-        "has 4.0 GiB of 100.0 GiB left in /out; make room, or enlarge the volume",
+        "has 4.0 GiB of 100.0 GiB left in /out; free space or enlarge the volume",
     )
 
 
-def test_small_files_use_up_a_volume_that_has_room() -> None:
+def test_low_inodes_raise_a_warning() -> None:
     def full(free_files: int, files: int, of_node: bool = False) -> tuple[str, ...]:
         return short(
             MemoryStats(), replace(volume("/out", 90, of_node=of_node), free_inodes=free_files, total_inodes=files)
         )
 
-    assert full(40, 1000) == ("has room for 40 more files (inodes) in /out; remove some there",)
+    assert full(40, 1000) == ("has 40 inodes left in /out; delete unused files",)
     assert full(100, 1000, of_node=True) == (
-        "has room for 100 more files (inodes) on its node's disk, where the kubelet ends pods for it; remove some there",
+        "has 100 inodes left on its node's disk, and the kubelet evicts pods below 5%; delete unused files",
     )
     assert full(60, 1000) == full(0, 0) == full(2 * 10**6, 10**9) == ()
 
 
-def test_it_is_over_when_a_good_deal_is_free_and_the_words_stay_till_then() -> None:
+def test_warning_keeps_its_text_and_clears_with_hysteresis() -> None:
     def after(known: dict[str, str], left: float) -> dict[str, str]:
         return update_warnings(known, [Headroom(resource="/out", free_fraction=left, message=f"{left:.0%} left")])
 

@@ -1,4 +1,4 @@
-"""What the agent says of ranks that KILL does not end. The simulation has the rest: there KILL always works."""
+"""Tests of supervisor edge cases that the simulation does not cover, such as ranks that survive SIGKILL."""
 
 import os
 from dataclasses import replace
@@ -22,7 +22,7 @@ from ciuic_trainer.agent.supervisor import (
 NEXT = Directive(attempt=2, run=False, slot=0)
 
 
-def test_ranks_that_outlive_kill_for_long_are_said_until_they_are_gone() -> None:
+def test_ranks_surviving_sigkill_are_reported_until_they_exit() -> None:
     local = SupervisorState(attempt=1, state=AgentState.RUNNING, started_attempt=1, since=-500.0)
     for alive in (Facts(ranks_alive=1), Facts(leftovers=1)):
         killing, effects = supervisor.step(local, NEXT, alive, 0.0)
@@ -30,12 +30,12 @@ def test_ranks_that_outlive_kill_for_long_are_said_until_they_are_gone() -> None
         killing, _ = supervisor.step(killing, NEXT, alive, KILL_TIMEOUT_SECONDS)
         assert not killing.ranks_remain
         killing, effects = supervisor.step(killing, NEXT, alive, KILL_TIMEOUT_SECONDS + 1)
-        assert killing.ranks_remain and effects == (Kill(),), "it is tried on"
+        assert killing.ranks_remain and effects == (Kill(),), "SIGKILL is sent again"
         gone, effects = supervisor.step(killing, NEXT, Facts(), KILL_TIMEOUT_SECONDS + 2)
         assert (gone.ranks_remain, gone.attempt, effects) == (False, 2, (Adopt(2),))
 
 
-def test_the_end_of_a_job_waits_for_uploads_for_as_long_as_the_operator_says() -> None:
+def test_finished_job_waits_for_uploads_up_to_the_grace_period() -> None:
     ends = Directive(attempt=1, run=False, slot=0, finish=True, grace_seconds=300)
     local, effects = supervisor.step(
         SupervisorState(attempt=1, started_attempt=1), ends, Facts(uploads_done=False), 0.0
@@ -45,14 +45,14 @@ def test_the_end_of_a_job_waits_for_uploads_for_as_long_as_the_operator_says() -
     assert supervisor.step(local, ends, Facts(), 1.0)[1] == (Exit(),)
 
 
-def test_an_agent_that_ends_may_still_be_asked_for_what_memory_alone_holds() -> None:
+def test_terminating_agent_waits_briefly_for_an_upload_request() -> None:
     local = SupervisorState(attempt=1, started_attempt=1, terminated_at=10.0)
     assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + UPLOAD_REQUEST_WAIT_SECONDS / 2)[1] == ()
     assert supervisor.step(local, NEXT, Facts(unsaved=True), 10.0 + UPLOAD_REQUEST_WAIT_SECONDS)[1] == (
         Exit(code=TERMINATED_EXIT_CODE),
     )
     assert supervisor.step(local, NEXT, Facts(), 10.0)[1] == (Exit(code=TERMINATED_EXIT_CODE),)
-    killed = replace(local, state=AgentState.STOPPING)  # ranks that did not stop within their grace
+    killed = replace(local, state=AgentState.STOPPING)  # the ranks exceeded their grace period
     ended, effects = supervisor.step(killed, NEXT, Facts(unsaved=True), 40.0)
     assert effects == () == supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + UPLOAD_REQUEST_WAIT_SECONDS / 2)[1]
     assert supervisor.step(ended, NEXT, Facts(unsaved=True), 40.0 + UPLOAD_REQUEST_WAIT_SECONDS)[1] == (
@@ -60,18 +60,18 @@ def test_an_agent_that_ends_may_still_be_asked_for_what_memory_alone_holds() -> 
     )
 
 
-def test_the_ranks_themselves_are_among_what_does_not_end() -> None:
-    """One that the kernel holds lives on under the agent, as what ranks left behind does."""
+def test_remaining_pids_include_unreaped_ranks() -> None:
+    """A rank that is stuck in the kernel must be listed like any leftover process."""
     ranks = RankProcesses()
     ranks.members = {0: RankProcess(rank=0, pid=4_000_001), 1: RankProcess(rank=1, pid=4_000_002, reaped_code=-9)}
     assert ranks.list_pids()[:1] == [4_000_001] and 4_000_002 not in ranks.list_pids()
 
 
-def test_who_ended_first_is_told_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rank 1 failed, and its data loader's worker holds its output open; rank 0 ended because of it."""
+def test_exits_are_reported_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 1 failed first, but its data loader worker keeps its output open. Rank 0 failed as a consequence."""
     monkeypatch.setattr(os, "waitpid", lambda *_: (0, 0))
-    held = SimpleNamespace(ended=False, told=lambda _: True)
-    read = SimpleNamespace(ended=True)
+    held = SimpleNamespace(at_eof=False, has_processed=lambda _: True)
+    read = SimpleNamespace(at_eof=True)
     ranks = RankProcesses()
     ranks.members = {
         0: RankProcess(rank=0, pid=4_000_001, reaped_code=1, exited_at=10.05, output=read),  # type: ignore[arg-type]

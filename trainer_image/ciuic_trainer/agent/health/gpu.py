@@ -21,7 +21,7 @@ DRIVER_TIMEOUT_SECONDS = 10.0
 """The GPU driver is unresponsive if a query takes longer than this. Initialization may be slower and is not timed."""
 XID_RETENTION_SECONDS = 1800.0
 """An XID error is no longer reported after this time, because it is unlikely to explain a later failure."""
-Result = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
 class GpuMonitor:
