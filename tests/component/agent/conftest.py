@@ -49,10 +49,10 @@ def run(s3: Gateway, credentials: None) -> CheckpointRepository:
 
 @pytest.fixture
 async def hub() -> AsyncIterator[Hub]:
-    made = Hub(port=free_ports(1)[0])
-    await made.start()
-    yield made
-    await made.stop()
+    server = Hub(port=free_ports(1)[0])
+    await server.start()
+    yield server
+    await server.stop()
 
 
 NewAgent = Callable[..., AgentProcess]
@@ -67,7 +67,7 @@ def prefork() -> bool:
 @pytest.fixture
 def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
     """Provide a factory for agent processes. By default, the job has one pod with one rank."""
-    made: list[AgentProcess] = []
+    agents: list[AgentProcess] = []
 
     def make(
         incarnation: int = 0,
@@ -81,13 +81,13 @@ def new_agent(hub: Hub, tmp_path: Path, prefork: bool) -> Iterator[NewAgent]:
             forked = str(RANK_SCRIPT.with_name("forked_rank.py"))
             fields["command"] = tuple(forked if part == str(RANK_SCRIPT) else part for part in changes["command"])
         agent = AgentProcess(agent_config(**fields), tmp_path / f"pod-{incarnation}", environment or {}, only_news)
-        made.append(agent)
+        agents.append(agent)
         if start:
             agent.start()
         return agent
 
     yield make
-    for agent in made:
+    for agent in agents:
         agent.kill()
         print(f"--- agent {agent.incarnation}\n{agent.log[-4000:]}")
 

@@ -29,88 +29,96 @@ class Job:
 
     hub: Hub
     new_agent: NewAgent
-    folder: Path
+    directory: Path
     s3: Gateway | None = None
     slots: tuple[int, ...] = SLOTS
     lineage: tuple[Attempt, ...] = ()
     agents: tuple[AgentProcess, ...] = ()
     settings: dict[str, Any] = field(default_factory=dict)
 
-    def control(self, slot: int) -> Path:
-        return self.folder / f"until-{slot}"
+    def get_control_file(self, slot: int) -> Path:
+        return self.directory / f"until-{slot}"
 
-    def pods(self, first_incarnation: int = 0) -> None:
+    def start_pods(self, first_incarnation: int = 0) -> None:
         """Start a new agent with an empty memory tier for each slot."""
-        self.agents = tuple(self.another(first_incarnation + slot, slot) for slot in self.slots)
+        self.agents = tuple(self.start_agent(first_incarnation + slot, slot) for slot in self.slots)
 
-    def another(self, incarnation: int, slot: int = 0) -> AgentProcess:
+    def start_agent(self, incarnation: int, slot: int = 0) -> AgentProcess:
         store = {"store": self.s3.config(), "environment": self.s3.environment()} if self.s3 is not None else {}
         return self.new_agent(
             incarnation,
-            command=rank_command("train", self.control(slot)),
+            command=rank_command("train", self.get_control_file(slot)),
             nodes=len(self.slots),
             training={},  # enables checkpoints; the command stands in for the built-in trainer
             **store,
             **self.settings,
         )
 
-    def until(self, *steps: int) -> None:
+    def set_target_steps(self, *steps: int) -> None:
         """Set the step at which the rank of each slot stops and waits."""
         for slot, step in enumerate(steps):
-            draft = self.control(slot).with_suffix(".new")
+            draft = self.get_control_file(slot).with_suffix(".new")
             draft.write_text(str(step))
-            draft.rename(self.control(slot))
+            draft.rename(self.get_control_file(slot))
 
-    async def told(self, slot: int, what: str, condition: Any) -> Report:
-        return await self.hub.told(self.agents[slot].incarnation, f"slot {slot}: {what}", condition)
+    async def wait_for_report(self, slot: int, description: str, condition: Any) -> Report:
+        return await self.hub.told(self.agents[slot].incarnation, f"slot {slot}: {description}", condition)
 
-    async def steps(self, *steps: int) -> None:
+    async def train_to(self, *steps: int) -> None:
         """Let each rank train to its step, and wait until it has a snapshot of that step."""
-        self.until(*steps)
+        self.set_target_steps(*steps)
         for slot, step in enumerate(steps):
-            await self.told(
+            await self.wait_for_report(
                 slot, f"step {step}", lambda r, s=step: s in {checkpoint.step for checkpoint in r.local_checkpoints}
             )
 
-    def beside(self, attempt: int, slot: int) -> dict[str, Any]:
+    def get_extra_fields(self, attempt: int, slot: int) -> dict[str, Any]:
         """Return additional fields for the directives of an attempt."""
         return {}
 
-    async def quiet(self, attempt: int) -> Selection:
+    async def quiesce(self, attempt: int) -> Selection:
         """Stop the previous attempt, and return the checkpoint that the planner selects from the agents' reports."""
         parent = self.lineage[-1].attempt if self.lineage else None
 
-        def has_seen(run: RunState) -> bool:
+        def has_scanned(run: RunState) -> bool:
             return run.scanned_attempt == attempt and run.store is StoreState.OK
 
         def ready(report: Report, slot: int) -> bool:
-            looked = self.s3 is None or slot != 0 or (report.run is not None and has_seen(report.run))
+            scanned = self.s3 is None or slot != 0 or (report.run is not None and has_scanned(report.run))
             checked = report.preflight is not None  # this implies that the snapshots have been verified
-            return report.attempt == attempt and report.state is AgentState.QUIESCED and checked and looked
+            return report.attempt == attempt and report.state is AgentState.QUIESCED and checked and scanned
 
         reports = {}
         for slot, agent in enumerate(self.agents):
-            said = quiet(attempt, slot, parent=parent, lineage=self.lineage, **self.beside(attempt, slot))
-            await self.hub.say(agent.incarnation, said)
+            directive = quiet(
+                attempt, slot, parent=parent, lineage=self.lineage, **self.get_extra_fields(attempt, slot)
+            )
+            await self.hub.say(agent.incarnation, directive)
         for slot in self.slots:
-            reports[slot] = await self.told(slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s))
-        status = JobStatus(attempt=attempt, parent=parent, lineage=tuple(_written(link) for link in self.lineage))
+            reports[slot] = await self.wait_for_report(
+                slot, f"attempt {attempt} is quiesced", lambda r, s=slot: ready(r, s)
+            )
+        status = JobStatus(
+            attempt=attempt, parent=parent, lineage=tuple(_to_status_link(link) for link in self.lineage)
+        )
         return select_checkpoint(status, reports, len(self.slots), has_store=self.s3 is not None)
 
-    async def go(self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("memory", "memory")) -> None:
+    async def start_attempt(
+        self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("memory", "memory")
+    ) -> None:
         """Start the ranks and wait until they log their starting step. A rank fails if it receives the wrong shard."""
         parent = self.lineage[-1].attempt if self.lineage else None
         self.lineage = (*self.lineage, attempt_link(attempt, parent, restore))
         first = self.hub.newest(self.agents[0].incarnation)
         assert first is not None
         for slot, agent in enumerate(self.agents):
-            beside = self.beside(attempt, slot)
-            directive = go(attempt, first.rendezvous, slot, restore, tiers[slot], self.lineage, parent=parent, **beside)
+            extra = self.get_extra_fields(attempt, slot)
+            directive = go(attempt, first.rendezvous, slot, restore, tiers[slot], self.lineage, parent=parent, **extra)
             await self.hub.say(agent.incarnation, directive)
         step = restore.step if restore is not None else 0
         lines = [f"rank {slot} starts at step {step} of attempt {attempt}\n" for slot in self.slots]
         await eventually(
-            "ranks start", lambda: all(said in agent.log for said, agent in zip(lines, self.agents, strict=True))
+            "ranks start", lambda: all(line in agent.log for line, agent in zip(lines, self.agents, strict=True))
         )
 
     async def crash(self) -> None:
@@ -118,10 +126,10 @@ class Job:
         for slot, agent in enumerate(self.agents):
             for pid in agent.ranks():
                 os.kill(pid, signal.SIGKILL)
-            await self.told(slot, "the rank exits", lambda r: r.state is AgentState.EXITED)
+            await self.wait_for_report(slot, "the rank exits", lambda r: r.state is AgentState.EXITED)
 
 
-def _written(link: Attempt) -> LineageLink:
+def _to_status_link(link: Attempt) -> LineageLink:
     restored = CheckpointRef(step=link.restored.step, attempt=link.restored.attempt) if link.restored else None
     return LineageLink(attempt=link.attempt, parent=link.parent, restored=restored)
 
@@ -129,40 +137,40 @@ def _written(link: Attempt) -> LineageLink:
 async def test_shards_of_different_attempts_are_not_combined(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     """One pod has step 16 from attempt 2 and the other from attempt 3, which does not make a checkpoint."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
-    job.pods()
-    assert (await job.quiet(2)).verdict == Verdict.START
-    await job.go(2, None)
-    await job.steps(15, 15)
-    await job.steps(16, 15)
+    job.start_pods()
+    assert (await job.quiesce(2)).verdict == Verdict.START
+    await job.start_attempt(2, None)
+    await job.train_to(15, 15)
+    await job.train_to(16, 15)
     await job.crash()
-    again = CheckpointId(15, 2)
+    checkpoint = CheckpointId(15, 2)
     assert job.agents[0].in_memory(0)[0] == CheckpointId(16, 2)
-    assert (await job.quiet(3)).checkpoint == again
+    assert (await job.quiesce(3)).checkpoint == checkpoint
 
-    job.until(15, 15)
-    await job.go(3, again)
-    await job.steps(15, 16)
+    job.set_target_steps(15, 15)
+    await job.start_attempt(3, checkpoint)
+    await job.train_to(15, 16)
     await job.crash()
     assert CheckpointId(16, 3) in job.agents[1].in_memory(1)
-    assert (await job.quiet(4)).checkpoint == again
+    assert (await job.quiesce(4)).checkpoint == checkpoint
 
-    job.until(15, 15)
-    await job.go(4, again)
-    await job.steps(17, 17)
+    job.set_target_steps(15, 15)
+    await job.start_attempt(4, checkpoint)
+    await job.train_to(17, 17)
     assert all(agent.in_memory(slot)[0] == CheckpointId(17, 4) for slot, agent in enumerate(job.agents))
 
 
 async def test_snapshots_are_reported_during_verification(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     """The operator could delete a pod that appears to hold no snapshots."""
     job = Job(hub, new_agent, tmp_path, settings={"memory_every_steps": 1})
-    job.pods()
-    await job.quiet(1)
-    await job.go(1, None)
-    await job.steps(3, 3)
+    job.start_pods()
+    await job.quiesce(1)
+    await job.start_attempt(1, None)
+    await job.train_to(3, 3)
     await job.crash()
-    await job.quiet(2)
-    held = [report.local_checkpoints for report in hub.reports[0] if report.attempt == 2]
-    assert held and all(CheckpointId(3, 1) in one for one in held)
+    await job.quiesce(2)
+    reported = [report.local_checkpoints for report in hub.reports[0] if report.attempt == 2]
+    assert reported and all(CheckpointId(3, 1) in checkpoints for checkpoints in reported)
 
 
 async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
@@ -170,16 +178,16 @@ async def test_pod_drained_after_a_crash_uploads_its_shard_on_request(
 ) -> None:
     """The agent has no pending upload, but waits briefly for the operator to request one."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"memory_every_steps": 1, "checkpoint_every_steps": 100})
-    job.pods()
-    await job.quiet(1)
-    await job.go(1, None)
-    await job.steps(3, 3)
+    job.start_pods()
+    await job.quiesce(1)
+    await job.start_attempt(1, None)
+    await job.train_to(3, 3)
     await job.crash()
-    await job.quiet(2)
+    await job.quiesce(2)
     drained = job.agents[1]
     assert drained.process is not None
     drained.process.terminate()
-    await job.told(1, "the pod is terminating", lambda r: r.terminating)
+    await job.wait_for_report(1, "the pod is terminating", lambda r: r.terminating)
     for slot, agent in enumerate(job.agents):
         await hub.say(agent.incarnation, quiet(2, slot, parent=1, lineage=job.lineage, save=CheckpointId(3, 1)))
     await eventually("step 3 is committed", lambda: "manifests/3.a1.json" in s3.objects())
@@ -194,30 +202,30 @@ async def test_shards_without_a_manifest_are_not_restored(
 ) -> None:
     """The previous checkpoint is restored from S3, because all snapshots are lost too."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
-    job.pods()
-    assert (await job.quiet(1)).verdict == Verdict.START
-    await job.go(1, None)
-    job.until(2, 2)
+    job.start_pods()
+    assert (await job.quiesce(1)).verdict == Verdict.START
+    await job.start_attempt(1, None)
+    job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
 
     first, second = job.agents
     second.pause()
-    job.until(4, 4)
-    await eventually("slot 0's shard of step 4", lambda: uploaded(s3) == [0])
+    job.set_target_steps(4, 4)
+    await eventually("slot 0's shard of step 4", lambda: list_uploaded_ranks(s3) == [0])
     if shards == 2:
         first.pause()
         second.unpause()
-        await eventually("slot 1's shard of step 4", lambda: uploaded(s3) == [0, 1])
+        await eventually("slot 1's shard of step 4", lambda: list_uploaded_ranks(s3) == [0, 1])
     for agent in job.agents:
         agent.kill()
     assert "manifests/4.a1.json" not in s3.objects()
 
-    job.pods(first_incarnation=2)
-    job.until(2, 2)
-    choice = await job.quiet(2)
+    job.start_pods(first_incarnation=2)
+    job.set_target_steps(2, 2)
+    choice = await job.quiesce(2)
     assert choice.checkpoint == CheckpointId(2, 1), choice
-    await job.go(2, choice.checkpoint, tiers=("s3", "s3"))
-    job.until(4, 4)
+    await job.start_attempt(2, choice.checkpoint, tiers=("s3", "s3"))
+    job.set_target_steps(4, 4)
     await eventually("step 4 is committed again", lambda: "manifests/4.a2.json" in s3.objects())
     assert "manifests/4.a1.json" not in s3.objects()
 
@@ -225,29 +233,29 @@ async def test_shards_without_a_manifest_are_not_restored(
 async def test_a_spare_takes_the_slot_of_a_lost_pod(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
     """The spare replaces slot 0, which must also scan the run. It adopts the attempt before it gets the slot."""
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2})
-    job.pods()
-    await job.quiet(1)
-    await job.go(1, None)
-    job.until(2, 2)
+    job.start_pods()
+    await job.quiesce(1)
+    await job.start_attempt(1, None)
+    job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
 
-    first, spare = job.agents[0], job.another(7)
-    waits = quiet(1, SPARE, claim=False)
-    await hub.say(7, waits)
+    first, spare = job.agents[0], job.start_agent(7)
+    spare_directive = quiet(1, SPARE, claim=False)
+    await hub.say(7, spare_directive)
     await hub.told(7, "the preflight checks pass", lambda r: r.attempt == 1 and r.preflight is not None)
     first.kill()
     await hub.say(7, quiet(2, SPARE, claim=False))
     ready = await hub.told(7, "attempt 2 is quiesced", lambda r: r.attempt == 2 and r.preflight is not None)
     assert ready.run is None and ready.local_checkpoints == ()
     job.agents = (spare, *job.agents[1:])
-    choice = await job.quiet(2)
-    await hub.say(7, waits)  # a delayed directive from before the promotion
+    choice = await job.quiesce(2)
+    await hub.say(7, spare_directive)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
-    await job.go(2, choice.checkpoint, tiers=("s3", "s3"))
+    await job.start_attempt(2, choice.checkpoint, tiers=("s3", "s3"))
     await spare.says("this pod is a spare and is waiting for a slot\n")
     await spare.says("slot 0 of 2\n")
 
 
-def uploaded(s3: Gateway) -> list[int]:
+def list_uploaded_ranks(s3: Gateway) -> list[int]:
     """Return the ranks whose shard and shard record for checkpoint 4.a1 are in S3."""
     return [rank for rank in SLOTS if f"steps/4.a1/rank-{rank:05d}.json" in s3.objects()]

@@ -89,13 +89,13 @@ def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, mo
         raise WriteConflictError(key)
 
     first, second = owner(1), owner(2)
-    for known, wanted in ((None, first), (first, second)):
+    for current, claimant in ((None, first), (first, second)):
         with monkeypatch.context() as busy:
             busy.setattr(Store, "put", put)
             with pytest.raises(StoreUnreachableError):
-                run.claim(wanted, "")
-        assert run.read_owner()[0] == known
-        assert run.claim(wanted, "") is None
+                run.claim(claimant, "")
+        assert run.read_owner()[0] == current
+        assert run.claim(claimant, "") is None
 
 
 @pytest.mark.parametrize("before", [None, "dead"])
@@ -103,12 +103,12 @@ def test_exactly_one_concurrent_claim_succeeds(s3: Gateway, run: CheckpointRepos
     if before is not None:
         run.claim(owner(1, before), "")
     stores = [new_run(s3) for _ in range(6)]
-    lost: list[Owner | None] = []
+    results: list[Owner | None] = []
     barrier = threading.Barrier(len(stores))
 
     def race(number: int) -> None:
         barrier.wait()
-        lost.append(stores[number].claim(owner(2, f"job-{number}"), before or ""))
+        results.append(stores[number].claim(owner(2, f"job-{number}"), before or ""))
 
     threads = [threading.Thread(target=race, args=(number,)) for number in range(len(stores))]
     for thread in threads:
@@ -117,5 +117,5 @@ def test_exactly_one_concurrent_claim_succeeds(s3: Gateway, run: CheckpointRepos
         thread.join()
     winner, _ = run.read_owner()
     assert winner is not None and winner.uid.startswith("job-")
-    assert lost.count(None) == 1
-    assert set(lost) == {None, winner}
+    assert results.count(None) == 1
+    assert set(results) == {None, winner}

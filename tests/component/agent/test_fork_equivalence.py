@@ -114,10 +114,10 @@ CASES = {
 async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> list[dict[str, Any]]:
     """Run the script in two ranks of one pod and return their reports."""
     command = (sys.executable, "app/train.py", "--flag")
-    launch = Launcher(
+    launcher = Launcher(
         agent_config(command=command, ranks_per_node=2, prefork=prefork), environ, root / "memory", root / "scratch"
     )
-    server = launch.start_fork_server()
+    server = launcher.start_fork_server()
     ranks = []
     try:
         if server is not None:
@@ -126,7 +126,7 @@ async def run_ranks(root: Path, environ: dict[str, str], *, prefork: bool) -> li
             await ready.wait()
         ranks = [
             start_rank(start.number, start.command, start.environ, server, None, lambda *_: None, lambda: None)
-            for start in launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:20000"))
+            for start in launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:20000"))
         ]
         await eventually("the ranks exit", lambda: all(rank.output and rank.output.at_eof for rank in ranks), 120)
     finally:
@@ -161,6 +161,6 @@ async def test_fork_matches_exec(
 
     assert [rank["observed"] for rank in actual] == [rank["observed"] for rank in expected]
     for first, second in (expected, actual):
-        assert all(one != other for one, other in zip(first["draws"], second["draws"], strict=True))
+        assert all(draw != other for draw, other in zip(first["draws"], second["draws"], strict=True))
     assert [rank["forked"] for rank in actual] == [not case.exec_reason] * 2
     assert case.exec_reason in caplog.text

@@ -18,14 +18,14 @@ from ciuic_operator.core.phase_timeouts import update_phase_durations
 from ciuic_operator.diagnosis import hang_attribution
 from ciuic_trainer.ipc.progress import Phase
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_evidence import evidence
-from tests.component.agent.test_ranks import quiesced
+from tests.component.agent.test_diagnostics import request_diagnostics
+from tests.component.agent.test_ranks import quiesce
 from tests.support import FAKES, WORKLOADS, c_library
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import go
 from tests.support.recorded_hangs import FOLDER, Hang
 
-BEFORE, CULPRIT = 25, 1
+HEALTHY_STEPS, SUSPECT_RANK = 25, 1
 """These values match the workload script, which is not imported because it would load torch."""
 SCRIPT = WORKLOADS / "collective_rank.py"
 
@@ -76,25 +76,27 @@ async def test_hang_is_attributed_to_the_blocking_rank(
     environment = {} if backend == "gloo" else request.getfixturevalue("fake_gpus")
     command = (sys.executable, str(SCRIPT), how, backend)
     agent = new_agent(command=command, environment=environment, ranks_per_node=3)
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous))
-    phases = {0: Phase.STEP, CULPRIT: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
+    phases = {0: Phase.STEP, SUSPECT_RANK: Phase.CHECKPOINT if how == "stopped" else Phase.STEP, 2: Phase.STEP}
 
-    def stand_still(report: Report) -> bool:
+    def is_stalled(report: Report) -> bool:
         """Check for the final stall. The suspect may stop late, and with NCCL the others may get one step further."""
-        passed = BEFORE + (how == "elsewhere" and backend != "gloo")
-        steps = {0: passed, CULPRIT: BEFORE, 2: passed}
-        unmoved = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
-        return unmoved and {state.rank: state.phase for state in report.ranks} == phases
+        passed = HEALTHY_STEPS + (how == "elsewhere" and backend != "gloo")
+        steps = {0: passed, SUSPECT_RANK: HEALTHY_STEPS, 2: passed}
+        stalled = all(state.step == steps[state.rank] and state.stalled_seconds > 1.0 for state in report.ranks)
+        return stalled and {state.rank: state.phase for state in report.ranks} == phases
 
-    running = await hub.told(0, "all ranks stall", stand_still)
+    running = await hub.told(0, "all ranks stall", is_stalled)
     assert {state.no_output_seconds for state in running.ranks} == {0.0}, "ranks that report progress need not print"
-    found = await evidence(hub, running)
-    assert {pace.phase for pace in update_phase_durations((), [running])} >= {*phases.values()}
-    hang = Hang(stacks=found.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks})
+    diagnostics = await request_diagnostics(hub, running)
+    assert {duration.phase for duration in update_phase_durations((), [running])} >= {*phases.values()}
+    hang = Hang(
+        stacks=diagnostics.stacks, places={state.rank: (state.step, state.micro_step) for state in running.ranks}
+    )
     if os.environ.get("GOLDEN") == "write":
         (FOLDER / f"{backend}-{how}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
-    assert verdict is not None, found
-    assert verdict.rank == CULPRIT and verdict.location.endswith(place)
-    assert any(stack.collectives for stack in found.stacks), "the ranks dumped their collectives"
+    assert verdict is not None, diagnostics
+    assert verdict.rank == SUSPECT_RANK and verdict.location.endswith(place)
+    assert any(stack.collectives for stack in diagnostics.stacks), "the ranks dumped their collectives"

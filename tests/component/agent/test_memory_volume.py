@@ -61,15 +61,15 @@ def write(tier: MemoryTier, step: int) -> None:
 def write_and_die(tier: MemoryTier, step: int, point: int) -> None:
     """Write a snapshot, but die after `point // 2` writes. If `point` is odd, half of the next write happens too."""
     writes_left, half = divmod(point, 2)
-    whole = os.pwrite
+    real_pwrite = os.pwrite
 
     def pwrite(descriptor: int, data: Any, offset: int) -> int:
         nonlocal writes_left
         if writes_left:
             writes_left -= 1
-            return whole(descriptor, data, offset)
+            return real_pwrite(descriptor, data, offset)
         if half:
-            whole(descriptor, data[: len(data) // 2], offset)
+            real_pwrite(descriptor, data[: len(data) // 2], offset)
         os.kill(os.getpid(), signal.SIGKILL)
         raise AssertionError
 
@@ -80,46 +80,48 @@ def write_and_die(tier: MemoryTier, step: int, point: int) -> None:
 @pytest.mark.parametrize("volume", [2], indirect=True)
 def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> None:
     """The torn snapshot is never listed, all listed ones are valid, and the next write finds a buffer."""
-    mine = tier(volume, 0)
-    assert mine.prepare(SHARD_BYTES, 1) == 2
+    rank_tier = tier(volume, 0)
+    assert rank_tier.prepare(SHARD_BYTES, 1) == 2
     for point in itertools.count():
         older, newer, torn = range(3 * point, 3 * point + 3)
-        write(mine, older)
-        write(mine, newer)
-        writer = multiprocessing.get_context("fork").Process(target=write_and_die, args=(mine, torn, point))
+        write(rank_tier, older)
+        write(rank_tier, newer)
+        writer = multiprocessing.get_context("fork").Process(target=write_and_die, args=(rank_tier, torn, point))
         writer.start()
         writer.join()
         if writer.exitcode == 0:
             break
         assert writer.exitcode == -signal.SIGKILL
-        held = pod_tier.list_snapshots({0: mine})
-        assert held[0].step == newer and pod_tier.list_verified_snapshots({0: mine}) == held, f"killed at point {point}"
+        stored = pod_tier.list_snapshots({0: rank_tier})
+        assert stored[0].step == newer and pod_tier.list_verified_snapshots({0: rank_tier}) == stored, (
+            f"killed at point {point}"
+        )
     assert point == 2 * (3 + CHUNKS + 2), "each chunk is a write, with three before them and two after them"
-    assert [found.step for found in pod_tier.list_verified_snapshots({0: mine})] == [torn, newer]
+    assert [checkpoint.step for checkpoint in pod_tier.list_verified_snapshots({0: rank_tier})] == [torn, newer]
 
 
 def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:
     """A locked snapshot would briefly look missing, and a restart could resume from an older one."""
-    mine, locked = MemoryTier(tmp_path, 0, 1), []
-    mine.prepare(SHARD_BYTES, 1)
-    write(mine, 8)
+    rank_tier, locked = MemoryTier(tmp_path, 0, 1), []
+    rank_tier.prepare(SHARD_BYTES, 1)
+    write(rank_tier, 8)
     lock = fcntl.flock
 
-    def flock(descriptor: int, how: int) -> None:
+    def flock(descriptor: int, operation: int) -> None:
         locked.append(Path(f"/proc/self/fd/{descriptor}").readlink().name)
-        lock(descriptor, how)
+        lock(descriptor, operation)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fcntl, "flock", flock)
-        assert mine.discard(CheckpointId(9, 1))
+        assert rank_tier.discard(CheckpointId(9, 1))
         with pytest.raises(SnapshotNotFoundError):
-            mine.pin(CheckpointId(9, 1))
+            rank_tier.pin(CheckpointId(9, 1))
         assert locked == []
-        reserved = mine.reserve(persist=False)
+        reserved = rank_tier.reserve(persist=False)
     assert reserved is not None
     reserved.close()
-    held = next(path.name for path in sorted(tmp_path.iterdir()) if path.read_bytes()[HEADER_BYTES:][:1] == b"\x08")
-    assert locked and held not in locked
+    stored = next(path.name for path in sorted(tmp_path.iterdir()) if path.read_bytes()[HEADER_BYTES:][:1] == b"\x08")
+    assert locked and stored not in locked
 
 
 def test_an_unlocked_read_that_never_starts_closes_its_file(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from tests.support.processes.agents import RANK_SCRIPT, AgentProcess, go, quiet,
 from tests.support.processes.api_server import free_ports
 from tests.support.waiting import eventually
 
-PRINTS_WHEN_ASKED = """
+PRINT_ON_TRIGGER = """
 import pathlib, sys, time
 for path, line in zip(sys.argv[1:], ("error: boom 7", "all done")):
     while not pathlib.Path(path).exists(): time.sleep(0.01)
@@ -35,7 +35,7 @@ def prefork(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
 
-async def quiesced(hub: Hub, agent: AgentProcess, attempt: int, **fields: Any) -> Report:
+async def quiesce(hub: Hub, agent: AgentProcess, attempt: int, **fields: Any) -> Report:
     await hub.say(agent.incarnation, quiet(attempt, **fields))
     return await hub.told(
         agent.incarnation,
@@ -44,23 +44,23 @@ async def quiesced(hub: Hub, agent: AgentProcess, attempt: int, **fields: Any) -
     )
 
 
-async def released(hub: Hub, agent: AgentProcess, attempt: int = 1) -> Report:
+async def request_start(hub: Hub, agent: AgentProcess, attempt: int = 1) -> Report:
     """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as running."""
-    ready = await quiesced(hub, agent, attempt)
+    ready = await quiesce(hub, agent, attempt)
     await hub.say(agent.incarnation, go(attempt, ready.rendezvous))
     return ready
 
 
-async def started(hub: Hub, agent: AgentProcess, attempt: int = 1) -> Report:
-    await released(hub, agent, attempt)
+async def start_ranks(hub: Hub, agent: AgentProcess, attempt: int = 1) -> Report:
+    await request_start(hub, agent, attempt)
     return await hub.told(agent.incarnation, "ranks run", lambda r: r.state is AgentState.RUNNING)
 
 
-def shared_memory() -> set[str]:
+def list_shared_memory() -> set[str]:
     return {path.name for path in Path("/dev/shm").iterdir()}
 
 
-def exited(report: Report) -> bool:
+def has_exited(report: Report) -> bool:
     return report.state is AgentState.EXITED
 
 
@@ -69,16 +69,16 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
 ) -> None:
     """If the operator saw only the exit, it would resume from the newest checkpoint."""
     agent = new_agent(command=rank_command("diverge"))
-    for attempt, told in ((1, ()), (2, (Skip(first=0, end=16),))):
-        ready = await quiesced(hub, agent, attempt)
+    for attempt, skips in ((1, ()), (2, (Skip(first=0, end=16),))):
+        ready = await quiesce(hub, agent, attempt)
         assert (ready.rollback, ready.warnings) == (None, ())
-        lineage = (Attempt(attempt=attempt, skips=told),)
+        lineage = (Attempt(attempt=attempt, skips=skips),)
         await hub.say(0, go(attempt, ready.rendezvous, lineage=lineage))
         first = await hub.told(0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks))
-        start = 16 * len(told)
+        start = 16 * len(skips)
         assert first.rollback is not None and first.rollback.to_step == 5
         assert first.rollback.skip == Skip(first=start, end=start + 16)
-        assert [(one.reason, one.message) for one in first.warnings] == [("StepSkipped", "step 7 was skipped")]
+        assert [(entry.reason, entry.message) for entry in first.warnings] == [("StepSkipped", "step 7 was skipped")]
 
 
 async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_next_attempt(
@@ -87,28 +87,28 @@ async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_nex
     """If the operator saw only the exit, it would restore the same checkpoint again."""
     agent = new_agent(command=rank_command("find-damage"))
     for attempt in (1, 2):
-        assert (await released(hub, agent, attempt)).restore_failed is None
+        assert (await request_start(hub, agent, attempt)).restore_failed is None
         first = await hub.told(0, "a rank exits", lambda r: any(rank.exit_code is not None for rank in r.ranks))
         assert first.restore_failed is not None and first.restore_failed.checkpoint == CheckpointId(5, 1)
 
 
 async def test_log_rule_match_is_reported_immediately(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    said, over = tmp_path / "print", tmp_path / "stop"
-    agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said), str(over)), only_news=True)
+    print_trigger, stop_trigger = tmp_path / "print", tmp_path / "stop"
+    agent = new_agent(command=("python", "-c", PRINT_ON_TRIGGER, str(print_trigger), str(stop_trigger)), only_news=True)
     patterns = (
         LogPattern(name="boom", pattern=r"boom \d"),
         LogPattern(name="beats", pattern="^step", stop="done$", report_absence=True),
     )
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=patterns))
     running = await hub.told(0, "ranks run", lambda r: r.state is AgentState.RUNNING and r.log != ())
-    assert [(one.name, one.seen_seconds_ago, one.stopped) for one in running.log] == [("beats", None, False)]
-    said.touch()
-    report = await hub.told(0, "the line", lambda r: any(one.name == "boom" for one in r.log))
-    (boom,) = (one for one in report.log if one.name == "boom")
+    assert [(entry.name, entry.seen_seconds_ago, entry.stopped) for entry in running.log] == [("beats", None, False)]
+    print_trigger.touch()
+    report = await hub.told(0, "the line", lambda r: any(entry.name == "boom" for entry in r.log))
+    (boom,) = (entry for entry in report.log if entry.name == "boom")
     assert (boom.rank, boom.line) == (0, "error: boom 7") and report.state is AgentState.RUNNING
-    over.touch()
-    await hub.told(0, "the stop pattern matches", lambda r: any(one.stopped for one in r.log))
+    stop_trigger.touch()
+    await hub.told(0, "the stop pattern matches", lambda r: any(entry.stopped for entry in r.log))
     await hub.say(0, quiet(2, log_patterns=patterns))
     await hub.told(
         0,
@@ -116,27 +116,27 @@ async def test_log_rule_match_is_reported_immediately(hub: Hub, new_agent: NewAg
         lambda r: (
             r.attempt == 2
             and r.state is AgentState.QUIESCED
-            and [(one.name, one.stopped) for one in r.log] == [("beats", False)]
+            and [(entry.name, entry.stopped) for entry in r.log] == [("beats", False)]
         ),
     )
 
 
 async def test_output_resets_the_no_output_timer(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    said = tmp_path / "print"
-    agent = new_agent(command=("python", "-c", PRINTS_WHEN_ASKED, str(said)))
-    ready = await quiesced(hub, agent, 1)
+    print_trigger = tmp_path / "print"
+    agent = new_agent(command=("python", "-c", PRINT_ON_TRIGGER, str(print_trigger)))
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="boom", pattern="boom"),)))
     await hub.told(0, "a second without output", lambda r: r.ranks and r.ranks[0].no_output_seconds > 1.0)
-    began = time.monotonic()
-    said.touch()
+    started_at = time.monotonic()
+    print_trigger.touch()
     report = await hub.told(0, "the line", lambda r: r.log != ())
-    assert report.ranks[0].no_output_seconds < time.monotonic() - began
+    assert report.ranks[0].no_output_seconds < time.monotonic() - started_at
 
 
 async def test_progress_bar_counts_as_output_and_hides_no_line(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     trigger = tmp_path / "trigger"
     agent = new_agent(command=rank_command("bar", trigger))
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="loss", pattern="^{'loss'"),)))
     running = await hub.told(0, "the rank runs", lambda r: r.ranks != ())
     await hub.told(
@@ -165,22 +165,22 @@ async def test_sigterm_reaches_the_program_but_not_its_workers_or_shell(
     file.write_text(f"#!/bin/{shell}\n{script.format(' '.join(rank_command('load', 1)))}\n")
     file.chmod(0o755)
     agent = new_agent(command=(str(file),))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     await eventually("the rank loads data", lambda: "loads" in agent.log)
     await hub.say(0, go(1, running.rendezvous, stop=True))
-    report = await hub.told(0, "the rank exits", exited)
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE, agent.log
 
 
 async def test_unused_shared_memory_is_removed_between_attempts(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     block = "import multiprocessing.shared_memory as s, time; b = s.SharedMemory(create=True, size=99); print(b.name, flush=True)"
     agent = new_agent(command=("python", "-c", f"{block}; time.sleep(99)"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     (name,) = await eventually("the rank creates a segment", lambda: re.findall(r"psm_\w+", agent.log))
     other = SharedMemory(create=True, size=99)
-    assert {name, other.name} <= shared_memory()
-    await quiesced(hub, agent, 2)
-    left = shared_memory()
+    assert {name, other.name} <= list_shared_memory()
+    await quiesce(hub, agent, 2)
+    left = list_shared_memory()
     other.close()
     other.unlink()
     assert name not in left and other.name in left, "only unused segments are removed"
@@ -188,16 +188,16 @@ async def test_unused_shared_memory_is_removed_between_attempts(hub: Hub, new_ag
 
 async def test_crash_is_reported_with_its_error(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     trigger = tmp_path / "crash"
-    words = ("step 17", "ValueError: bad batch 17 at 0x7f00")
-    agent = new_agent(command=rank_command("crash-on", trigger, *words), only_news=True)
-    await started(hub, agent)
+    lines = ("step 17", "ValueError: bad batch 17 at 0x7f00")
+    agent = new_agent(command=rank_command("crash-on", trigger, *lines), only_news=True)
+    await start_ranks(hub, agent)
     assert "bad batch" not in agent.log
     trigger.touch()
-    report = await hub.told(0, "the rank exits", exited)
+    report = await hub.told(0, "the rank exits", has_exited)
     failure = report.failure
     assert failure is not None
     assert (failure.reason, failure.rank, failure.exit_code) == ("RankExited", 0, 1)
-    assert failure.cause == words[-1]
+    assert failure.cause == lines[-1]
     assert failure.fingerprint == "ValueError: bad batch # at #"
     assert report.ranks[0].exit_code == 1
     assert [r for r in hub.reports[0] if r.failure is not None and not r.failure.cause] == []
@@ -208,9 +208,9 @@ async def test_the_first_report_of_a_failure_has_its_last_lines(hub: Hub, new_ag
     trigger = tmp_path / "crash"
     lines = [f"line {number}" for number in range(3000)]
     agent = new_agent(command=rank_command("crash-on", trigger, *lines, "KeyError: 'x'"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     trigger.touch()
-    await hub.told(0, "the rank exits", exited)
+    await hub.told(0, "the rank exits", has_exited)
     failures = [report.failure for report in hub.reports[0] if report.failure is not None]
     assert {failure.fingerprint for failure in failures} == {"KeyError: 'x'"}
 
@@ -218,7 +218,7 @@ async def test_the_first_report_of_a_failure_has_its_last_lines(hub: Hub, new_ag
 @pytest.mark.parametrize("number", [0, 1])
 async def test_killed_rank_is_reported_immediately(hub: Hub, new_agent: NewAgent, number: int) -> None:
     agent = new_agent(command=rank_command("sleep"), ranks_per_node=2, only_news=True)
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     await eventually("both ranks sleep", lambda: agent.log.count("sleeps") == 2)
     os.kill(sorted(agent.ranks())[number], signal.SIGKILL)
     report = await hub.told(0, "the rank exits", lambda r: any(s.exit_code is not None for s in r.ranks))
@@ -233,8 +233,8 @@ async def test_killed_rank_is_reported_immediately(hub: Hub, new_agent: NewAgent
 
 async def test_a_command_that_does_not_exist_is_the_ranks_failure(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=("/no/such/program", "x"))
-    await released(hub, agent)
-    report = await hub.told(0, "the failure", exited)
+    await request_start(hub, agent)
+    report = await hub.told(0, "the failure", has_exited)
     assert report.failure is not None
     assert report.failure.exit_code == 127
     assert "/no/such/program" in report.failure.message
@@ -243,8 +243,8 @@ async def test_a_command_that_does_not_exist_is_the_ranks_failure(hub: Hub, new_
 async def test_exit_is_reported_despite_an_orphaned_child(hub: Hub, new_agent: NewAgent) -> None:
     """The orphan keeps the output pipe open."""
     agent = new_agent(command=("sh", "-c", "sleep 600 & echo 'KeyError: 1'; exit 1"), only_news=True)
-    await hub.say(0, go(1, (await quiesced(hub, agent, 1)).rendezvous))
-    failure = (await hub.told(0, "the rank exits", exited)).failure
+    await hub.say(0, go(1, (await quiesce(hub, agent, 1)).rendezvous))
+    failure = (await hub.told(0, "the rank exits", has_exited)).failure
     assert failure is not None and (failure.exit_code, failure.cause) == (1, "KeyError: 1")
 
 
@@ -252,25 +252,25 @@ async def test_new_attempt_kills_ranks_without_sigterm(hub: Hub, new_agent: NewA
     """The old attempt's ranks can no longer do useful work."""
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     await eventually("the rank hangs", lambda: "hangs" in agent.log)
-    await quiesced(hub, agent, 2)
+    await quiesce(hub, agent, 2)
     assert agent.ranks() == [] and not terms.exists()
 
 
 async def test_an_orphan_in_another_session_is_gone_before_the_next_attempt(hub: Hub, new_agent: NewAgent) -> None:
     port = free_ports(1)[0]
     agent = new_agent(command=rank_command("orphan", port))
-    await started(hub, agent)
-    await eventually("the orphan listens", lambda: _listens(port))
+    await start_ranks(hub, agent)
+    await eventually("the orphan listens", lambda: _is_listening(port))
     await hub.say(0, quiet(2))
     await hub.told(0, "attempt 2", lambda r: r.attempt == 2 and r.state is AgentState.QUIESCED)
-    assert not _listens(port)
+    assert not _is_listening(port)
     with socket.create_server(("127.0.0.1", port)):
         assert agent.ranks() == []
 
 
-def _listens(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
@@ -280,12 +280,12 @@ async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
 ) -> None:
     terms = tmp_path / "terms"
     agent = new_agent(command=rank_command("hang", terms))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     await eventually("the rank hangs", lambda: "hangs" in agent.log)
     await hub.say(0, go(1, running.rendezvous, stop=True, grace_seconds=3600))
     await eventually("the rank receives SIGTERM", lambda: terms.exists() and terms.read_text())
     await hub.say(0, go(1, running.rendezvous, stop=True, grace_seconds=2))
-    report = await hub.told(0, "the rank exits", exited)
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == -9
     assert terms.read_text() == "TERM\n"
     assert report.uploads_done
@@ -293,7 +293,7 @@ async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
 
 async def test_a_late_run_false_does_not_stop_ranks(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     children = agent.ranks()
     await hub.say(0, quiet(1))
     before = len(hub.reports[0])
@@ -304,29 +304,29 @@ async def test_a_late_run_false_does_not_stop_ranks(hub: Hub, new_agent: NewAgen
 
 async def test_sigterm_lets_ranks_stop_and_ends_the_agent(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     assert agent.process is not None
     agent.process.terminate()
     await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() is not None)
     assert agent.process.returncode == 143
     await agent.says("stopped as asked")
-    report = await hub.told(0, "the final report", exited)
+    report = await hub.told(0, "the final report", has_exited)
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE
 
 
 async def test_finish_ends_the_agent(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("crash", 0))
-    ready = await released(hub, agent)
-    await hub.told(0, "the ranks exit", exited)
+    ready = await request_start(hub, agent)
+    await hub.told(0, "the ranks exit", has_exited)
     await hub.say(0, go(1, ready.rendezvous, finish=True))
     await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() == 0)
 
 
 async def test_rank_environment_and_arguments(hub: Hub, new_agent: NewAgent, tmp_path: Path, prefork: bool) -> None:
-    seen = tmp_path / "seen.json"
+    output_file = tmp_path / "seen.json"
     agent = new_agent(
-        command=rank_command("environment", seen),
+        command=rank_command("environment", output_file),
         interface="lo",
         disable_transparent_huge_pages=True,
         environment={
@@ -336,13 +336,13 @@ async def test_rank_environment_and_arguments(hub: Hub, new_agent: NewAgent, tmp
             "USER_SETTING": "stays",
         },
     )
-    report = await started(hub, agent)
-    await eventually("the rank writes its environment", seen.exists)
-    account = json.loads(seen.read_text())
-    environ = account["environ"]
-    assert account["thp"] == "0"
-    assert account["name"].startswith("rank-00000" if prefork else "python")
-    assert account["argv"] == [str(RANK_SCRIPT), "environment", str(seen)]
+    report = await start_ranks(hub, agent)
+    await eventually("the rank writes its environment", output_file.exists)
+    observed = json.loads(output_file.read_text())
+    environ = observed["environ"]
+    assert observed["thp"] == "0"
+    assert observed["name"].startswith("rank-00000" if prefork else "python")
+    assert observed["argv"] == [str(RANK_SCRIPT), "environment", str(output_file)]
     assert "CIUIC_AGENT_CONFIG" not in environ
     assert environ["AWS_ACCESS_KEY_ID"] == "key", "credentials are passed on if the job has no checkpoint store"
     assert environ["GLOO_SOCKET_IFNAME"] == "mine"
@@ -354,12 +354,12 @@ async def test_rank_environment_and_arguments(hub: Hub, new_agent: NewAgent, tmp
 async def test_rank_0_accepts_connections_made_before_it_started(hub: Hub, new_agent: NewAgent) -> None:
     """PyTorch would wait up to a second before retrying a refused connection."""
     agent = new_agent(command=rank_command("meet"), training={})
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     host, _, port = str(ready.rendezvous).partition(":")
     with socket.create_connection((host, int(port))) as early:
         early.sendall(b"rank 1 is here")
         await hub.say(0, go(1, ready.rendezvous))
-        await hub.told(0, "the ranks exit", exited)
+        await hub.told(0, "the ranks exit", has_exited)
     await agent.says("[rank 0] rank 1 is here")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((host, int(port)))
@@ -370,17 +370,17 @@ async def test_first_step_is_reported_immediately_but_data_loading_is_not(
 ) -> None:
     step = tmp_path / "step"
     agent = new_agent(command=rank_command("read", step), training={}, only_news=True)
-    await released(hub, agent)
+    await request_start(hub, agent)
     await agent.says("all is read")
-    told = len(hub.reports[0])
-    assert told < 12, "the 40 phase changes must not each trigger a report"
+    report_count = len(hub.reports[0])
+    assert report_count < 12, "the 40 phase changes must not each trigger a report"
     step.touch()
     await hub.told(0, "the first step", lambda r: any(rank.step == 1 for rank in r.ranks))
 
 
 async def test_restarted_agent_reports_a_failure_and_does_not_rerun_the_attempt(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     agent.kill()
     hub.reports.clear()
     agent.start()
@@ -391,4 +391,4 @@ async def test_restarted_agent_reports_a_failure_and_does_not_rerun_the_attempt(
     before = len(hub.reports[0])
     await eventually("two more reports", lambda: len(hub.reports[0]) >= before + 2)
     assert agent.ranks() == []
-    await started(hub, agent, attempt=2)
+    await start_ranks(hub, agent, attempt=2)

@@ -7,7 +7,7 @@ from ciuic_api.wire.messages import LogPattern
 from ciuic_trainer.agent.ranks.exit_cause import LINE_CHARACTERS
 from ciuic_trainer.agent.ranks.log_watch import QUOTED_CHARACTERS
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesced
+from tests.component.agent.test_ranks import quiesce
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import go
 from tests.support.waiting import eventually
@@ -30,7 +30,7 @@ async def test_secrets_do_not_leave_the_pod(hub: Hub, new_agent: NewAgent) -> No
     token = "HIDDEN-0123456789-token"
     environment = {"TOKEN": token, f"{REDACT_ENV_PREFIX}TOKEN": token, "AWS_SECRET_ACCESS_KEY": "HIDDEN-store-key"}
     agent = new_agent(command=(sys.executable, "-c", SCRIPT), environment=environment)
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous, log_patterns=(LogPattern(name="login", pattern="9-token"),)))
     report = await hub.told(0, "the failure", lambda report: report.failure is not None)
     diagnostics = agent.scratch / "evidence" / "a1-0.json"

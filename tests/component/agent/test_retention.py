@@ -38,15 +38,17 @@ def test_newest_and_restored_checkpoints_are_retained(s3: Gateway, run: Checkpoi
 def test_a_restored_checkpoint_that_only_the_operator_knows_of_is_kept(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30, 40):
         save(run, step, FIRST)
-    told = attempt_link(2, 1, CheckpointId(10, 1))
-    assert list(run.delete_expired(1, (FIRST, told), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(20, 1)]
+    unrecorded = attempt_link(2, 1, CheckpointId(10, 1))
+    assert list(run.delete_expired(1, (FIRST, unrecorded), RetentionPolicy(last=2), lambda: True)) == [
+        CheckpointId(20, 1)
+    ]
 
 
 def test_manifest_is_deleted_before_its_shards(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
-    answers = iter([True, False])
-    assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers))) == []
+    permissions = iter([True, False])
+    assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(permissions))) == []
     assert "manifests/10.a1.json" not in s3.objects()
     assert "steps/10.a1/rank-00000" in s3.objects()
     assert look(s3, run).refused == ()
@@ -55,14 +57,14 @@ def test_manifest_is_deleted_before_its_shards(s3: Gateway, run: CheckpointRepos
 def test_interrupted_deletion_is_completed_later(s3: Gateway, run: CheckpointRepository) -> None:
     for step in (10, 20, 30):
         save(run, step, FIRST)
-    answers = iter([True, False])
-    list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(answers)))
+    permissions = iter([True, False])
+    list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: next(permissions)))
     put(run, CheckpointId(25, 1), 0)  # an upload in progress that is newer than a retained checkpoint
     other = attempt_link(7)
     put(run, CheckpointId(5, 7), 0)  # on another lineage
     assert list(run.delete_expired(1, (FIRST, other), RetentionPolicy(last=2), lambda: True)) == [CheckpointId(10, 1)]
-    kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
-    assert kept == {"20.a1", "30.a1", "25.a1", "5.a7"}
+    remaining = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
+    assert remaining == {"20.a1", "30.a1", "25.a1", "5.a7"}
 
 
 def test_nothing_is_deleted_without_permission(s3: Gateway, run: CheckpointRepository) -> None:
@@ -82,7 +84,7 @@ def test_periodic_checkpoints_are_retained(s3: Gateway, run: CheckpointRepositor
     assert list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2, every_steps=100), lambda: True)) == []
 
 
-def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
+def build_shard_header(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
     """Build a shard header that names the best checkpoint, as the trainer does."""
     identity = ShardIdentity(checkpoint=checkpoint, rank=0, world_size=WORLD)
     return build_layout(identity, [], {"train": {"best_checkpoint": msgspec.to_builtins(best)}}).header
@@ -96,18 +98,18 @@ def noted(checkpoint: CheckpointId, best: CheckpointId | None) -> bytes:
     ],
 )
 def test_best_checkpoint_is_retained(run: CheckpointRepository, best: dict[int, int], superfluous: list[int]) -> None:
-    for step, of in best.items():
+    for step, best_step in best.items():
         checkpoint = CheckpointId(step, 1)
         for rank in range(WORLD):
-            put_data(run, checkpoint, rank, noted(checkpoint, CheckpointId(of, 1)))
+            put_data(run, checkpoint, rank, build_shard_header(checkpoint, CheckpointId(best_step, 1)))
         assert run.commit(checkpoint, (FIRST,)) == []
     deleted = list(run.delete_expired(1, (FIRST,), RetentionPolicy(last=2), lambda: True))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
-    assert read_best_checkpoint(memoryview(noted(CheckpointId(10, 1), None))) is None
+    assert read_best_checkpoint(memoryview(build_shard_header(CheckpointId(10, 1), None))) is None
     assert read_best_checkpoint(memoryview(b"of another trainer")) is None
 
 
-def aged(s3: Gateway, name: str) -> None:
+def backdate(s3: Gateway, name: str) -> None:
     """Set the modification time of all objects under a prefix to two days ago."""
     for path in [file(s3, name), *file(s3, name).rglob("*")]:
         os.utime(path, (time.time() - 2 * DAY_SECONDS,) * 2)
@@ -122,8 +124,8 @@ def test_garbage_collection_deletes_old_off_lineage_checkpoints_and_orphans(
     save(run, 25, second, lineage=(FIRST,))
     for orphan in (CheckpointId(50, 1), CheckpointId(60, 1), CheckpointId(35, 2)):
         put(run, orphan, 0)
-    aged(s3, "steps")
-    aged(s3, "manifests")
+    backdate(s3, "steps")
+    backdate(s3, "manifests")
     put(run, CheckpointId(60, 1), 1)  # a disconnected attempt is still uploading
     before = datetime.now(UTC) - timedelta(days=1)
     assert list(run.delete_abandoned(2, (FIRST, second), before, lambda: False)) == []
@@ -131,16 +133,16 @@ def test_garbage_collection_deletes_old_off_lineage_checkpoints_and_orphans(
         CheckpointId(step, 1) for step in (30, 40, 50)
     ]
     assert look(s3, run, attempt=3, parent=2).manifests == tuple(CheckpointId(*c) for c in ((25, 2), (20, 1), (10, 1)))
-    kept = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
-    assert kept == {"10.a1", "20.a1", "25.a2", "60.a1", "35.a2"}
+    remaining = {name.split("/")[1] for name in s3.objects() if name.startswith("steps/")}
+    assert remaining == {"10.a1", "20.a1", "25.a2", "60.a1", "35.a2"}
 
 
 def test_garbage_collection_spares_ancestors_with_a_missing_record(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     second = attempt_link(2, 1, CheckpointId(10, 1))
     third = attempt_link(3, 2, save(run, 20, second, lineage=(FIRST,)))
-    aged(s3, "steps")
-    aged(s3, "manifests")
+    backdate(s3, "steps")
+    backdate(s3, "manifests")
     file(s3, "attempts/2.json").unlink()
     assert list(new_run(s3).delete_abandoned(3, (third,), datetime.now(UTC), lambda: True)) == []
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.names import ANNOTATION_AVOID
-from tests.component.agent.test_gpu_watch import install_driver, says
+from tests.component.agent.test_gpu_monitor import install_driver, set_driver_state
 from tests.support.processes.api_server import ApiServer
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -44,11 +44,11 @@ async def test_failed_gpu_is_blamed_for_a_rank_exit_in_another_pod(
     for pod, node in NODES.items():
         job.bind(pod, node)
         (tmp_path / pod).mkdir()
-        says(tmp_path / pod, "0 0")
+        set_driver_state(tmp_path / pod, "0 0")
     try:
         pods.start()
         await job.has("it runs", state="Running", attempt=1)
-        says(tmp_path / "tiny-1-1", "0 95")
+        set_driver_state(tmp_path / "tiny-1-1", "0 95")
         told = {"type": "GpuFault", "status": "True"}
         await eventually(
             "the fault is reported", lambda: [c for c in job.status()["conditions"] if told.items() <= c.items()]

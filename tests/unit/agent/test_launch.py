@@ -14,61 +14,63 @@ from ciuic_trainer.ipc.rank_env import RankEnv
 from ciuic_trainer.system.cgroup_cpu import count_usable_cpus
 from tests.support.builders import agent_config
 
-GIVEN = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
+CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
 
 
-def environ(folder: Path, store: StoreConfig | None) -> dict[str, str]:
+def build_environ(directory: Path, store: StoreConfig | None) -> dict[str, str]:
     config = agent_config(store=store)
-    return Launcher(config, GIVEN | {"CIUIC_AGENT_CONFIG": "x"}, folder, folder / "scratch").build_environ()
+    return Launcher(
+        config, CONTAINER_ENV | {"CIUIC_AGENT_CONFIG": "x"}, directory, directory / "scratch"
+    ).build_environ()
 
 
 @pytest.mark.parametrize("store", [None, StoreConfig(bucket="b", prefix="p")])
 def test_store_credentials_are_hidden_from_ranks(tmp_path: Path, store: StoreConfig | None) -> None:
-    found = environ(tmp_path, store)
-    kept = {name: value for name, value in found.items() if name in GIVEN}
+    environ = build_environ(tmp_path, store)
+    inherited = {name: value for name, value in environ.items() if name in CONTAINER_ENV}
     hidden = set() if store is None else {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
-    assert kept == {name: value for name, value in GIVEN.items() if name not in hidden}
-    assert "CIUIC_AGENT_CONFIG" not in found
+    assert inherited == {name: value for name, value in CONTAINER_ENV.items() if name not in hidden}
+    assert "CIUIC_AGENT_CONFIG" not in environ
 
 
 def test_ranks_receive_the_memory_tier_size(tmp_path: Path) -> None:
     config = agent_config(memory_tier_bytes=3 << 30, ranks_per_node=2)
-    launch = Launcher(config, {}, tmp_path, tmp_path / "scratch")
-    starts = launch.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
+    launcher = Launcher(config, {}, tmp_path, tmp_path / "scratch")
+    starts = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
     assert [RankEnv.from_environ(start.environ).memory_tier_bytes for start in starts] == [3 << 30] * 2
 
 
 def test_progress_record_is_initialized_only_for_the_built_in_trainer(tmp_path: Path) -> None:
     """This exposes a hang during imports. A custom script may never report progress, which is not a stall."""
-    seen = []
+    records = []
     for name, changes in (("trainer", {"training": {}}), ("script", {"training": None, "command": ("true",)})):
-        launch = Launcher(agent_config(**changes), {}, tmp_path / name, tmp_path / f"{name}-scratch")
-        (start,) = launch.prepare_ranks(Directive(attempt=3, run=True, slot=0, rendezvous="127.0.0.1:1"))
-        seen.append(ProgressReader(start.progress_file).read())
-    assert seen[0] is not None and (seen[0].phase, seen[0].attempt) == (Phase.INIT, 3)
-    assert seen[1] is None
+        launcher = Launcher(agent_config(**changes), {}, tmp_path / name, tmp_path / f"{name}-scratch")
+        (start,) = launcher.prepare_ranks(Directive(attempt=3, run=True, slot=0, rendezvous="127.0.0.1:1"))
+        records.append(ProgressReader(start.progress_file).read())
+    assert records[0] is not None and (records[0].phase, records[0].attempt) == (Phase.INIT, 3)
+    assert records[1] is None
 
 
 def test_rendezvous_port_is_left_free_for_a_custom_script(tmp_path: Path) -> None:
-    launch = Launcher(agent_config(training=None, command=("true",)), {}, tmp_path, tmp_path / "scratch")
-    place = launch.open_rendezvous()
-    host, _, port = place.partition(":")
+    launcher = Launcher(agent_config(training=None, command=("true",)), {}, tmp_path, tmp_path / "scratch")
+    rendezvous = launcher.open_rendezvous()
+    host, _, port = rendezvous.partition(":")
     with socket.create_server((host, int(port))):
-        assert launch.get_listener_fd(place) is None
+        assert launcher.get_listener_fd(rendezvous) is None
 
 
 def test_listener_is_not_used_for_another_rendezvous_port(tmp_path: Path) -> None:
-    launch = Launcher(agent_config(training={}), {}, tmp_path, tmp_path / "scratch")
-    assert launch.get_listener_fd(launch.open_rendezvous()) is not None
-    assert launch.get_listener_fd("127.0.0.1:1") is None
+    launcher = Launcher(agent_config(training={}), {}, tmp_path, tmp_path / "scratch")
+    assert launcher.get_listener_fd(launcher.open_rendezvous()) is not None
+    assert launcher.get_listener_fd("127.0.0.1:1") is None
 
 
 def test_gloo_uses_the_interface_with_the_pod_address(tmp_path: Path) -> None:
     """With host networking, the host name often resolves to 127.0.1.1."""
     config = agent_config()
-    own = GIVEN | {"CIUIC_POD_IP": "127.0.0.1"}
-    assert Launcher(config, own, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "lo"
-    given = own | {"GLOO_SOCKET_IFNAME": "eth7"}
+    environ = CONTAINER_ENV | {"CIUIC_POD_IP": "127.0.0.1"}
+    assert Launcher(config, environ, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "lo"
+    given = environ | {"GLOO_SOCKET_IFNAME": "eth7"}
     assert Launcher(config, given, tmp_path, tmp_path).build_environ()["GLOO_SOCKET_IFNAME"] == "eth7"
 
 

@@ -10,7 +10,7 @@ from ciuic_trainer.agent.ranks.phase_times import percentile, summarize_phase_ti
 from ciuic_trainer.ipc import phase_durations, progress
 from ciuic_trainer.ipc.progress import Phase, ProgressReader, ProgressWriter
 
-Move = Callable[[ProgressWriter], None]
+Update = Callable[[ProgressWriter], None]
 
 
 @pytest.fixture
@@ -19,36 +19,36 @@ def measure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., di
     clock = [100.0]
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
 
-    def after(*moves: tuple[float, Move]) -> dict[str, tuple[int, float]]:
+    def replay(*updates: tuple[float, Update]) -> dict[str, tuple[int, float]]:
         progress.create(tmp_path / "record")
         writer = ProgressWriter(tmp_path / "record", attempt=1)
-        for seconds, move in moves:
+        for seconds, update in updates:
             clock[0] += seconds
-            move(writer)
+            update(writer)
         reader = ProgressReader(tmp_path / "record")
         return {
             time.phase: (time.count, time.p99_seconds)
             for time in summarize_phase_times([reader.read_phase_durations()])
         }
 
-    return after
+    return replay
 
 
-def enter(phase: Phase) -> Move:
+def enter(phase: Phase) -> Update:
     return lambda writer: writer.enter(phase)
 
 
-def step(number: int) -> Move:
+def step(number: int) -> Update:
     return lambda writer: writer.step(number)
 
 
-def micro_step(number: int) -> Move:
+def micro_step(number: int) -> Update:
     return lambda writer: writer.micro_step(number)
 
 
 def test_phases_between_polls_are_counted(measure: Callable[..., dict[str, tuple[int, float]]]) -> None:
-    copies = [(0.01, enter(Phase.CHECKPOINT)), (0.02, enter(Phase.STEP))] * 30
-    assert measure((1.0, enter(Phase.STEP)), *copies)["checkpoint"] == (30, 0.02)
+    snapshots = [(0.01, enter(Phase.CHECKPOINT)), (0.02, enter(Phase.STEP))] * 30
+    assert measure((1.0, enter(Phase.STEP)), *snapshots)["checkpoint"] == (30, 0.02)
 
 
 def test_sample_is_the_whole_phase_or_the_longest_part_of_a_step(
@@ -64,19 +64,19 @@ def test_slow_optimizer_step_is_not_hidden_by_fast_micro_steps(
 ) -> None:
     """With an optimizer offloaded to disk, every step has one slow interval among hundreds of fast ones."""
     quick = [(0.1, micro_step(number)) for number in range(1, 200)]
-    steps = [move for number in range(1, 21) for move in (*quick, (40.0, step(number)))]
+    steps = [update for number in range(1, 21) for update in (*quick, (40.0, step(number)))]
     assert measure((0.0, enter(Phase.STEP)), *steps)["step"] == (20, 40.0)
 
 
 def test_nested_phase_does_not_end_the_outer_phase(measure: Callable[..., dict[str, tuple[int, float]]]) -> None:
     """Otherwise a first step that reads twenty files would count as twenty short phases."""
     open_phases = ExitStack()
-    waits: list[tuple[float, Move]] = [
+    waits: list[tuple[float, Update]] = [
         (1.0, lambda writer: open_phases.enter_context(writer.within(Phase.DATA))),
         (5.0, lambda _writer: open_phases.close()),
     ]
-    found = measure((4.0, enter(Phase.COMPILE)), *waits * 20, (10.0, enter(Phase.STEP)))
-    assert found == {"init": (1, 4.0), "compile": (1, 30.0), "data": (20, 5.0)}
+    summary = measure((4.0, enter(Phase.COMPILE)), *waits * 20, (10.0, enter(Phase.STEP)))
+    assert summary == {"init": (1, 4.0), "compile": (1, 30.0), "data": (20, 5.0)}
 
 
 def test_reentering_the_current_phase_is_not_progress(measure: Callable[..., dict[str, tuple[int, float]]]) -> None:

@@ -14,8 +14,8 @@ def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:
         progress.create(file)
     readers = [ProgressReader(file) for file in files]
     quick, slow = (ProgressWriter(file, 2) for file in files)
-    seen = [find_startup_stage(readers, 7)]
-    moves: tuple[Callable[[], None], ...] = (
+    stages = [find_startup_stage(readers, 7)]
+    updates: tuple[Callable[[], None], ...] = (
         lambda: quick.restored(7),
         lambda: quick.enter(Phase.COMPILE),
         lambda: quick.step(8),
@@ -24,10 +24,10 @@ def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:
         lambda: slow.step(8),
         lambda: slow.enter(Phase.DATA),
     )
-    for move in moves:
-        move()
-        seen.append(find_startup_stage(readers, 7))
-    assert seen == [StartupStage.LOADING] * 5 + [StartupStage.FIRST_STEP] + [StartupStage.TRAINING] * 2
+    for update in updates:
+        update()
+        stages.append(find_startup_stage(readers, 7))
+    assert stages == [StartupStage.LOADING] * 5 + [StartupStage.FIRST_STEP] + [StartupStage.TRAINING] * 2
 
 
 def test_script_without_progress_reports_counts_as_training(tmp_path: Path) -> None:

@@ -36,13 +36,13 @@ def test_ranks_surviving_sigkill_are_reported_until_they_exit() -> None:
 
 
 def test_finished_job_waits_for_uploads_up_to_the_grace_period() -> None:
-    ends = Directive(attempt=1, run=False, slot=0, finish=True, grace_seconds=300)
+    finish = Directive(attempt=1, run=False, slot=0, finish=True, grace_seconds=300)
     local, effects = supervisor.step(
-        SupervisorState(attempt=1, started_attempt=1), ends, Facts(uploads_done=False), 0.0
+        SupervisorState(attempt=1, started_attempt=1), finish, Facts(uploads_done=False), 0.0
     )
-    assert effects == () == supervisor.step(local, ends, Facts(uploads_done=False), 299.0)[1]
-    assert supervisor.step(local, ends, Facts(uploads_done=False), 301.0)[1] == (Exit(),)
-    assert supervisor.step(local, ends, Facts(), 1.0)[1] == (Exit(),)
+    assert effects == () == supervisor.step(local, finish, Facts(uploads_done=False), 299.0)[1]
+    assert supervisor.step(local, finish, Facts(uploads_done=False), 301.0)[1] == (Exit(),)
+    assert supervisor.step(local, finish, Facts(), 1.0)[1] == (Exit(),)
 
 
 def test_terminating_agent_waits_briefly_for_an_upload_request() -> None:
@@ -70,12 +70,12 @@ def test_remaining_pids_include_unreaped_ranks() -> None:
 def test_exits_are_reported_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 1 failed first, but its data loader worker keeps its output open. Rank 0 failed as a consequence."""
     monkeypatch.setattr(os, "waitpid", lambda *_: (0, 0))
-    held = SimpleNamespace(at_eof=False, has_processed=lambda _: True)
-    read = SimpleNamespace(at_eof=True)
+    open_output = SimpleNamespace(at_eof=False, has_processed=lambda _: True)
+    closed_output = SimpleNamespace(at_eof=True)
     ranks = RankProcesses()
     ranks.members = {
-        0: RankProcess(rank=0, pid=4_000_001, reaped_code=1, exited_at=10.05, output=read),  # type: ignore[arg-type]
-        1: RankProcess(rank=1, pid=4_000_002, reaped_code=3, exited_at=10.0, output=held),  # type: ignore[arg-type]
+        0: RankProcess(rank=0, pid=4_000_001, reaped_code=1, exited_at=10.05, output=closed_output),  # type: ignore[arg-type]
+        1: RankProcess(rank=1, pid=4_000_002, reaped_code=3, exited_at=10.0, output=open_output),  # type: ignore[arg-type]
     }
     assert ranks.reap(10.1) == []
     assert [rank.rank for rank in ranks.reap(11.0)] == [1, 0]

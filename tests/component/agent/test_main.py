@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.component.agent.conftest import NewAgent
 from tests.support.waiting import eventually
 
-ASKED_WHILE_IT_IMPORTS = """
+SIGTERM_DURING_IMPORT = """
 import os, runpy, signal, sys, types
 class FakeMain(types.ModuleType):
     def __getattr__(self, name):
@@ -19,7 +19,7 @@ sys.modules["ciuic_trainer.agent.bootstrap"] = types.SimpleNamespace(set_up_agen
 sys.modules["ciuic_trainer.agent.main"] = FakeMain("main")
 runpy.run_module("ciuic_trainer.agent", run_name="__main__")
 """
-NO_NAMES = """
+BLOCKING_DNS = """
 import os, socket, time
 def block(*_, **__):
     open(os.environ["LOOKUP_MARKER"], "w").close()
@@ -30,18 +30,18 @@ socket.getaddrinfo = block
 
 def test_sigterm_during_imports_is_not_lost() -> None:
     """The kernel drops a signal for which PID 1 has no handler."""
-    ended = subprocess.run([sys.executable, "-c", ASKED_WHILE_IT_IMPORTS], capture_output=True, text=True, check=True)
-    assert ended.stdout == "['SIGTERM']\n", ended.stderr
+    result = subprocess.run([sys.executable, "-c", SIGTERM_DURING_IMPORT], capture_output=True, text=True, check=True)
+    assert result.stdout == "['SIGTERM']\n", result.stderr
 
 
 async def test_shutdown_does_not_wait_for_a_dns_lookup(new_agent: NewAgent, tmp_path: Path) -> None:
-    asked = tmp_path / "lookup-started"
-    (tmp_path / "sitecustomize.py").write_text(NO_NAMES)
+    marker = tmp_path / "lookup-started"
+    (tmp_path / "sitecustomize.py").write_text(BLOCKING_DNS)
     paths = os.pathsep.join((str(tmp_path), os.environ.get("PYTHONPATH", "") or os.pathsep.join(sys.path)))
     agent = new_agent(
-        server_url="ws://hub.nowhere:1/agent", environment={"PYTHONPATH": paths, "LOOKUP_MARKER": str(asked)}
+        server_url="ws://hub.nowhere:1/agent", environment={"PYTHONPATH": paths, "LOOKUP_MARKER": str(marker)}
     )
-    await eventually("the DNS lookup starts", asked.exists)
+    await eventually("the DNS lookup starts", marker.exists)
     assert agent.process is not None
     agent.process.terminate()
     assert await eventually("the agent exits", lambda: agent.process is not None and agent.process.poll() is not None)

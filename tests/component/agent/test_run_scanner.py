@@ -21,42 +21,42 @@ from tests.support.waiting import GUARD_SECONDS
 def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: Gateway, run: CheckpointRepository) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00001").unlink()
-    seen = look(s3, run)
-    assert seen.manifests == (old,)
-    assert seen.refused == (f"{new}: rank-00001 is missing",)
-    assert seen.compatibility_key == "contract"
+    state = look(s3, run)
+    assert state.manifests == (old,)
+    assert state.refused == (f"{new}: rank-00001 is missing",)
+    assert state.compatibility_key == "contract"
 
 
 def test_truncated_shard_is_reported(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00000").write_bytes(b"short")
-    seen = look(s3, run)
-    assert seen.manifests == ()
-    assert seen.refused == ("20.a1: rank-00000 has 5 bytes instead of 1000",)
+    state = look(s3, run)
+    assert state.manifests == ()
+    assert state.refused == ("20.a1: rank-00000 has 5 bytes instead of 1000",)
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b'{"checkpoint": {"step": 9, "attempt": 9}}'])
 def test_unreadable_manifest_is_reported(s3: Gateway, run: CheckpointRepository, text: bytes) -> None:
     old, new = save(run, 10, FIRST), save(run, 20, FIRST)
     file(s3, f"manifests/{new}.json").write_bytes(text)
-    seen = look(s3, run)
-    assert seen.manifests == (old,)
-    assert len(seen.refused) == 1 and seen.refused[0].startswith("20.a1: its manifest")
+    state = look(s3, run)
+    assert state.manifests == (old,)
+    assert len(state.refused) == 1 and state.refused[0].startswith("20.a1: its manifest")
 
 
 def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(s3: Gateway, run: CheckpointRepository) -> None:
     save(run, 10, FIRST)
     file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": 2}')
-    seen = look(s3, run)
-    assert seen.store is StoreState.REFUSED and "manifest version 2" in seen.message
+    state = look(s3, run)
+    assert state.store is StoreState.REFUSED and "manifest version 2" in state.message
 
 
 def test_unrelated_objects_are_ignored(s3: Gateway, run: CheckpointRepository) -> None:
     new = save(run, 10, FIRST)
     for name in ("manifests/notes.txt", "manifests/x.a1.json", "attempts/readme", "attempts/old.json"):
         file(s3, name).write_text("hello")
-    seen = look(s3, run)
-    assert (seen.manifests, seen.refused, seen.attempts) == ((new,), (), (FIRST,))
+    state = look(s3, run)
+    assert (state.manifests, state.refused, state.attempts) == ((new,), (), (FIRST,))
 
 
 def test_highest_attempt_includes_uncommitted_uploads(s3: Gateway, run: CheckpointRepository) -> None:
@@ -70,9 +70,9 @@ def test_highest_attempt_includes_uncommitted_uploads(s3: Gateway, run: Checkpoi
 def test_corrupt_run_record_blocks_the_run(s3: Gateway, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
     file(s3, name).write_text("{")
-    seen = look(s3, new_run(s3))
-    assert seen.store is StoreState.REFUSED
-    assert name in seen.message
+    state = look(s3, new_run(s3))
+    assert state.store is StoreState.REFUSED
+    assert name in state.message
 
 
 def test_scan_of_a_long_history_needs_few_requests(
@@ -86,17 +86,17 @@ def test_scan_of_a_long_history_needs_few_requests(
     calls: list[str] = []
     original = Store._call
 
-    def counted(self: Store, name: str, **arguments: object) -> object:
+    def counting_call(self: Store, name: str, **arguments: object) -> object:
         calls.append(f"{name} {arguments.get('Key', arguments.get('Prefix'))}")
         return original(self, name, **arguments)
 
-    monkeypatch.setattr(Store, "_call", counted)
-    watch = RunScanner(config(s3), "boot", new_run(s3))
-    watch.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
-    watch.scan(12)
+    monkeypatch.setattr(Store, "_call", counting_call)
+    scanner = RunScanner(config(s3), "boot", new_run(s3))
+    scanner.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
+    scanner.scan(12)
     first, calls[:] = len(calls), []
-    assert watch.run_state is not None and len(watch.run_state.manifests) == 16
-    watch.scan(12)
+    assert scanner.run_state is not None and len(scanner.run_state.manifests) == 16
+    scanner.scan(12)
     assert len(calls) <= 4, calls
     assert first < 60
 
@@ -106,24 +106,24 @@ def test_checkpoints_on_the_lineage_are_listed_first(s3: Gateway, run: Checkpoin
     dead = attempt_link(2)
     for step in range(100, 120):
         save(run, step, dead)
-    seen = look(s3, run, attempt=3, parent=1, lineage=(FIRST,))
-    assert seen.manifests[0] == base
-    assert len(seen.manifests) == 16
+    state = look(s3, run, attempt=3, parent=1, lineage=(FIRST,))
+    assert state.manifests[0] == base
+    assert len(state.manifests) == 16
 
 
 def test_foreign_owner_is_reported_until_takeover(s3: Gateway, run: CheckpointRepository) -> None:
     run.claim(owner(5, "stranger"), "")
-    watch = RunScanner(config(s3), "boot", run)
-    watch.directive = Directive(attempt=6, run=False, slot=0, claim=True)
-    watch.scan(6)
-    assert watch.run_state is not None and watch.run_state.owner == owner(5, "stranger")
-    assert watch.run_state.claimed_attempt == 0
+    scanner = RunScanner(config(s3), "boot", run)
+    scanner.directive = Directive(attempt=6, run=False, slot=0, claim=True)
+    scanner.scan(6)
+    assert scanner.run_state is not None and scanner.run_state.owner == owner(5, "stranger")
+    assert scanner.run_state.claimed_attempt == 0
     with pytest.raises(RunNotOwnedError, match="stranger"):
-        watch.claim()
-    watch.directive = msgspec.structs.replace(watch.directive, take_over="stranger")
-    watch.scan(6)
-    assert watch.run_state.claimed_attempt == 6
-    assert watch.run_state.owner is not None and watch.run_state.owner.uid == JOB_UID
+        scanner.claim()
+    scanner.directive = msgspec.structs.replace(scanner.directive, take_over="stranger")
+    scanner.scan(6)
+    assert scanner.run_state.claimed_attempt == 6
+    assert scanner.run_state.owner is not None and scanner.run_state.owner.uid == JOB_UID
 
 
 @pytest.mark.parametrize(("unanswered", "reported_attempt"), [("get_object", 2), ("list_objects_v2", 1)])
@@ -131,27 +131,27 @@ def test_unresponsive_store_is_reported_during_the_scan(
     s3: Gateway, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, unanswered: str, reported_attempt: int
 ) -> None:
     """This lets attempt 2 resume from memory. A slow listing does not count as unresponsive."""
-    watch = RunScanner(config(s3), "boot", run)
-    watch.scan(1)
-    original, asked, answers = Store._call, threading.Event(), threading.Event()
+    scanner = RunScanner(config(s3), "boot", run)
+    scanner.scan(1)
+    original, requested, unblocked = Store._call, threading.Event(), threading.Event()
 
-    def waits(self: Store, name: str, **arguments: object) -> object:
+    def blocking_call(self: Store, name: str, **arguments: object) -> object:
         if name == unanswered:
-            asked.set()
-            answers.wait(GUARD_SECONDS)
+            requested.set()
+            unblocked.wait(GUARD_SECONDS)
         return original(self, name, **arguments)
 
-    monkeypatch.setattr(Store, "_call", waits)
+    monkeypatch.setattr(Store, "_call", blocking_call)
     monkeypatch.setattr(run_scanner, "RESPONSE_TIMEOUT_SECONDS", 0)
     with ThreadPoolExecutor(1) as thread:
-        looking = thread.submit(watch.scan, 2)
-        asked.wait(GUARD_SECONDS)
-        seen = watch.run_state
-        answers.set()
-        looking.result()
-    assert seen is not None and seen.scanned_attempt == reported_attempt
-    assert seen.store is (StoreState.UNREACHABLE if reported_attempt == 2 else StoreState.OK)
-    assert watch.run_state is not None and (watch.run_state.store, watch.run_state.scanned_attempt) == (
+        scan_future = thread.submit(scanner.scan, 2)
+        requested.wait(GUARD_SECONDS)
+        state = scanner.run_state
+        unblocked.set()
+        scan_future.result()
+    assert state is not None and state.scanned_attempt == reported_attempt
+    assert state.store is (StoreState.UNREACHABLE if reported_attempt == 2 else StoreState.OK)
+    assert scanner.run_state is not None and (scanner.run_state.store, scanner.run_state.scanned_attempt) == (
         StoreState.OK,
         2,
     )

@@ -37,9 +37,9 @@ SLOTS = (0, 1)
 FIRST = attempt_link(1)
 SECOND = attempt_link(2, 1, CheckpointId(20, 1))
 LINEAGE = (FIRST, SECOND)
-BEFORE = [CheckpointId(step, 1) for step in (5, 10, 20, 30)]
+OLD_CHECKPOINTS = [CheckpointId(step, 1) for step in (5, 10, 20, 30)]
 """The checkpoints that attempt 1 committed. The last one is not on the lineage of attempt 2."""
-MADE = [CheckpointId(30, 2), CheckpointId(40, 2)]
+NEW_CHECKPOINTS = [CheckpointId(30, 2), CheckpointId(40, 2)]
 CONFIG = agent_config(job_uid=owner(1).uid)
 
 Result = TypeVar("Result")
@@ -50,49 +50,49 @@ class Killed(BaseException):
 
 
 @dataclass
-class Life:
+class RequestBudget:
     """Kills the agents after a given total number of S3 requests."""
 
     calls_left: int = 10**6
     calls: list[str] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def through(self, name: str, call: Callable[[], Result]) -> Result:
+    def spend(self, name: str, call: Callable[[], Result]) -> Result:
         with self._lock:
             if not self.calls_left:
                 raise Killed
             self.calls_left -= 1
-            answer = call()
+            result = call()
             self.calls.append(name)
             if not self.calls_left:
                 raise Killed
-            return answer
+            return result
 
 
-class Mortal(Store):
+class KillableStore(Store):
     """An S3 client with a request budget. All agents share one, because creating a client is slow."""
 
     def __init__(self, config: StoreConfig) -> None:
         super().__init__(config)
-        self.life = Life()
+        self.budget = RequestBudget()
 
     def _call(self, name: str, **arguments: Any) -> Any:
-        what = f"{name} {arguments.get('Key', arguments.get('Prefix'))}"
-        return self.life.through(what, lambda: super(Mortal, self)._call(name, **arguments))
+        description = f"{name} {arguments.get('Key', arguments.get('Prefix'))}"
+        return self.budget.spend(description, lambda: super(KillableStore, self)._call(name, **arguments))
 
     def upload(self, key: str, body: Any) -> None:
-        self.life.through(f"upload {key}", lambda: super(Mortal, self).upload(key, body))
+        self.budget.spend(f"upload {key}", lambda: super(KillableStore, self).upload(key, body))
 
 
 @dataclass
 class Pods:
     """Two pods with one rank each, and their run's prefix in S3."""
 
-    store: Mortal
+    store: KillableStore
     name: str
     memory: Path
 
-    def run(self) -> CheckpointRepository:
+    def open_repository(self) -> CheckpointRepository:
         return CheckpointRepository(
             self.store, f"runs/{self.name}", world_size=len(SLOTS), compatibility_key="contract"
         )
@@ -100,17 +100,17 @@ class Pods:
     def tier(self, rank: int) -> MemoryTier:
         return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
 
-    def work(self, *slots: int) -> None:
+    def run_uploaders(self, *slots: int) -> None:
         """Start the uploader of each slot in turn and run it until no work is left."""
         for slot in slots:
-            run = self.run()
-            watch = RunScanner(CONFIG, "boot", run)
-            watch.directive = quiet(2, slot)
+            run = self.open_repository()
+            scanner = RunScanner(CONFIG, "boot", run)
+            scanner.directive = quiet(2, slot)
             agent = Uploader(
                 repository=run,
                 world_size=len(SLOTS),
-                claim=watch.claim,
-                owns=watch.owns,
+                claim=scanner.claim,
+                owns=scanner.owns,
                 on_commit=lambda: None,
                 deletion_seconds=60.0,
             )
@@ -124,13 +124,13 @@ class Pods:
                 pass
 
     def train(self) -> None:
-        for checkpoint in MADE:
+        for checkpoint in NEW_CHECKPOINTS:
             for rank in SLOTS:
                 data = content(checkpoint, rank)
                 tier = self.tier(rank)
                 tier.prepare(len(data), 1)
                 assert tier.write(checkpoint, persist=True, chunks=[memoryview(data)], size_bytes=len(data))
-            self.work(1, 0)
+            self.run_uploaders(1, 0)
 
 
 def content(checkpoint: CheckpointId, rank: int) -> bytes:
@@ -143,10 +143,10 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setattr(uploader, "MIN_ORPHAN_AGE", timedelta(0))
-    store = Mortal(s3.config())
-    run = Pods(store, "template", tmp_path).run()
+    store = KillableStore(s3.config())
+    run = Pods(store, "template", tmp_path).open_repository()
     assert run.claim(owner(1), "") is None
-    for checkpoint in BEFORE:
+    for checkpoint in OLD_CHECKPOINTS:
         for rank in SLOTS:
             payload = memoryview(content(checkpoint, rank))
             record = ShardRecord(
@@ -166,18 +166,18 @@ def new_pods(s3: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     yield make
 
 
-def restorable(run: CheckpointRepository, told: Sequence[Attempt]) -> CheckpointId:
+def find_restorable(run: CheckpointRepository, known_attempts: Sequence[Attempt]) -> CheckpointId:
     """Return the checkpoint that a job would restore, given the attempts in its status. A new job has none."""
-    attempts = merge_attempts(run.list_attempts(), told)
+    attempts = merge_attempts(run.list_attempts(), known_attempts)
     return filter_by_lineage(run.list_checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
 def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str], Pods], s3: Gateway) -> None:
     pods = new_pods("whole")
-    pods.store.life = life = Life()
+    pods.store.budget = budget = RequestBudget()
     pods.train()
-    calls, wanted = life.calls, s3.objects("runs/whole")
-    assert [name for name in wanted if name.startswith("manifests/")] == [
+    calls, expected = budget.calls, s3.objects("runs/whole")
+    assert [name for name in expected if name.startswith("manifests/")] == [
         f"manifests/{checkpoint}.json" for checkpoint in ("20.a1", "30.a2", "40.a2")
     ]
     assert {name.split()[0] for name in calls} >= {"upload", "put_object", "delete_object"}
@@ -185,28 +185,28 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
 
     for count in range(1, len(calls)):
         pods = new_pods(f"after-{count}")
-        pods.store.life = life = Life(calls_left=count)
+        pods.store.budget = budget = RequestBudget(calls_left=count)
         with pytest.raises(Killed):
             pods.train()
-        pods.store.life = Life(calls=life.calls)
-        last = f"call {count}, {life.calls[-1]}"
+        pods.store.budget = RequestBudget(calls=budget.calls)
+        last = f"call {count}, {budget.calls[-1]}"
         assert_newest(pods, last)
         if "rank-00001" in last and "steps" in last:
-            pods.work(0)  # only the agent of slot 1 has died
+            pods.run_uploaders(0)  # only the agent of slot 1 has died
             assert_newest(pods, last)
-        if MADE[-1] in {held.checkpoint for held in pods.tier(1).list_snapshots()}:
-            pods.work(1, 0)  # the pods survive, and their restarted agents finish the work
-            assert s3.objects(f"runs/{pods.name}") == wanted, last
+        if NEW_CHECKPOINTS[-1] in {snapshot.checkpoint for snapshot in pods.tier(1).list_snapshots()}:
+            pods.run_uploaders(1, 0)  # the pods survive, and their restarted agents finish the work
+            assert s3.objects(f"runs/{pods.name}") == expected, last
 
 
 def assert_newest(pods: Pods, last: str) -> None:
     """Assert that a job would restore the newest committed checkpoint, and that its shards are intact."""
-    written = [name.split("/", 2)[-1] for name in pods.store.life.calls if name.startswith("put_object")]
-    newest = max((c for c in MADE if f"manifests/{c}.json" in written), default=CheckpointId(20, 1))
-    assert restorable(pods.run(), told=LINEAGE) == newest, last
+    written = [name.split("/", 2)[-1] for name in pods.store.budget.calls if name.startswith("put_object")]
+    newest = max((c for c in NEW_CHECKPOINTS if f"manifests/{c}.json" in written), default=CheckpointId(20, 1))
+    assert find_restorable(pods.open_repository(), known_attempts=LINEAGE) == newest, last
     # Until attempt 2 is recorded, a new job correctly uses the newest checkpoint of attempt 1.
-    alone = newest if "attempts/2.json" in written else BEFORE[-1]
-    assert restorable(pods.run(), told=()) == alone, last
-    for checkpoint, rank in itertools.product({newest, alone}, SLOTS):
-        shard = pods.run().read_shard(checkpoint, rank)
+    for_new_job = newest if "attempts/2.json" in written else OLD_CHECKPOINTS[-1]
+    assert find_restorable(pods.open_repository(), known_attempts=()) == for_new_job, last
+    for checkpoint, rank in itertools.product({newest, for_new_job}, SLOTS):
+        shard = pods.open_repository().read_shard(checkpoint, rank)
         assert b"".join(shard.chunks) == content(checkpoint, rank), last

@@ -20,20 +20,20 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
     hub = Hub(free_ports(1)[0])
     await hub.start()
 
-    def heard() -> int:
+    def count_reports() -> int:
         return len(hub.reports.get(0, ()))
 
     client = OperatorClient(agent_config(server_url=hub.url), Path("no token"), lambda: trains(0), lambda _: None)
-    speaking = asyncio.create_task(client.run())
+    task = asyncio.create_task(client.run())
     try:
-        for known in (1, 2):
-            await eventually("a report", lambda known=known: heard() == known)  # type: ignore[misc]
+        for expected in (1, 2):
+            await eventually("a report", lambda expected=expected: count_reports() == expected)  # type: ignore[misc]
             await asyncio.sleep(0.3)  # 30 report intervals
-            assert heard() == known
+            assert count_reports() == expected
             client.request_report()
         await hub.say(0, Directive(attempt=1, run=True, slot=0))
-        await eventually("periodic reports resume", lambda: heard() > 20)
+        await eventually("periodic reports resume", lambda: count_reports() > 20)
     finally:
-        speaking.cancel()
-        await asyncio.gather(speaking, return_exceptions=True)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
         await hub.stop()

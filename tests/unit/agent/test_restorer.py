@@ -22,9 +22,9 @@ async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.Monkey
         assert restore.get_delay(time.monotonic()) is None
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         await eventually("the restore is delayed", lambda: restore.get_delay(time.monotonic()) is not None)
-        waits = restore.get_delay(time.monotonic() + 90.0)
-        assert waits is not None and waits.seconds >= 90.0 and restore.checkpoint_failure is None
-        assert waits.message == "waiting for checkpoint 10.a1; last error: bucket b does not answer"
+        delay = restore.get_delay(time.monotonic() + 90.0)
+        assert delay is not None and delay.seconds >= 90.0 and restore.checkpoint_failure is None
+        assert delay.message == "waiting for checkpoint 10.a1; last error: bucket b does not answer"
         outcomes[0] = None
 
         def is_restored() -> bool:
@@ -43,8 +43,8 @@ async def test_slow_restore_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPat
         restore = Restorer(None, threads, lambda: None)
         restore.start(CheckpointId(10, 1), {}, lambda: True, None)
         assert restore.get_delay(time.monotonic() + 590.0) is None
-        waits = restore.get_delay(time.monotonic() + 610.0)
-        assert waits is not None and waits.seconds >= 600.0 and "still being loaded" in waits.message
+        delay = restore.get_delay(time.monotonic() + 610.0)
+        assert delay is not None and delay.seconds >= 600.0 and "still being loaded" in delay.message
         arrived.set()
         await eventually("the restore finishes", lambda: restore.restored is not None)
         assert restore.get_delay(time.monotonic() + 610.0) is None

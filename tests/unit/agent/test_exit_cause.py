@@ -96,10 +96,10 @@ def test_message_names_the_fatal_error(exit_code: int, lines: list[str], message
 
 
 def test_fingerprint_ignores_temporary_file_names() -> None:
-    one, other = (
+    first, second = (
         describe_failure(0, 1, [f"OSError: 7: '/tmp/{name}/x.c'"], 0.0) for name in ("tmpk3zqv_8w", "tmpab0_dlk9")
     )
-    assert one.fingerprint == other.fingerprint == "OSError: #: '/tmp/#/x.c'"
+    assert first.fingerprint == second.fingerprint == "OSError: #: '/tmp/#/x.c'"
 
 
 def test_oom_kill_is_named_as_the_cause() -> None:
@@ -149,12 +149,12 @@ def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
 
 def test_privileged_container_finds_its_own_cgroup(tmp_path: Path) -> None:
     """With cgroup v2, a privileged container sees the node's whole hierarchy."""
-    groups, mine = tmp_path / "cgroup", tmp_path / "kubepods/pod1/container"
+    groups, container = tmp_path / "cgroup", tmp_path / "kubepods/pod1/container"
     groups.write_text("0::/kubepods/pod1/container\n")
     assert find_own_cgroup(tmp_path, groups) == tmp_path, "an unprivileged container sees its own cgroup at the root"
-    mine.mkdir(parents=True)
-    (mine / "memory.events").write_text("oom_kill 1\n")
-    assert find_own_cgroup(tmp_path, groups) == mine
+    container.mkdir(parents=True)
+    (container / "memory.events").write_text("oom_kill 1\n")
+    assert find_own_cgroup(tmp_path, groups) == container
 
 
 def test_the_same_failure_has_the_same_fingerprint() -> None:

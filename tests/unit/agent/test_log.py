@@ -27,9 +27,11 @@ def test_blocked_output_drops_lines_and_reports_their_number(monkeypatch: pytest
         log_writer.flush(60)
         log_writer.put(b"resumed", block=True)
         assert read.readline() == b"resumed\n"
-    there = len(lines) - 2
-    assert [int(line.split()[1]) for line in lines[:-2]] == list(range(there)) and there >= 100
-    assert lines[-2] == f"[agent] WARNING standard output was blocked: {300 - there} lines were dropped\n".encode()
+    written_count = len(lines) - 2
+    assert [int(line.split()[1]) for line in lines[:-2]] == list(range(written_count)) and written_count >= 100
+    assert (
+        lines[-2] == f"[agent] WARNING standard output was blocked: {300 - written_count} lines were dropped\n".encode()
+    )
 
 
 def test_slow_output_loses_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,8 +42,8 @@ def test_slow_output_loses_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     log_writer, lines = log._LogWriter(), list[bytes]()
 
     def read() -> None:
-        with os.fdopen(reader, "rb") as opened:
-            lines.extend(opened.readline() for _ in range(1000))
+        with os.fdopen(reader, "rb") as stream:
+            lines.extend(stream.readline() for _ in range(1000))
 
     reading = threading.Thread(target=read)
     reading.start()

@@ -23,9 +23,9 @@ async def test_full_volume_is_reported_until_space_is_freed(hub: Hub, new_agent:
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
     full = await hub.told(0, "a resource warning", lambda report: bool(report.resource_pressure))
-    (sentence,) = (one for one in full.resource_pressure if str(volume) in one)
-    assert "0 MiB of 8 MiB left" in sentence
+    (message,) = (warning for warning in full.resource_pressure if str(volume) in warning)
+    assert "0 MiB of 8 MiB left" in message
     results.unlink()
     await hub.told(
-        0, "the warning clears", lambda report: not any(str(volume) in one for one in report.resource_pressure)
+        0, "the warning clears", lambda report: not any(str(volume) in warning for warning in report.resource_pressure)
     )

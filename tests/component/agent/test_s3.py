@@ -36,7 +36,7 @@ from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, WORLD, config, content, put
 from tests.support.processes.s3_server import Gateway
 
-NOWHERE = "https://s3.example.com"
+FAKE_ENDPOINT = "https://s3.example.com"
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 
 
@@ -71,17 +71,17 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
     s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a timeout, the upload ID would be gone and all parts would have to be sent again."""
-    waits: dict[str, float | None] = {}
+    timeouts: dict[str, float | None] = {}
     original = URLLib3Session.send
 
     def send(self: URLLib3Session, request: Any) -> Any:
         if request.method == "POST":
-            waits[request.url.partition("?")[2].partition("=")[0]] = request.context.get("read_timeout")
+            timeouts[request.url.partition("?")[2].partition("=")[0]] = request.context.get("read_timeout")
         return original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", send)
     Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
-    assert waits == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
+    assert timeouts == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
 
 
 def test_probe_leaves_no_objects(s3: Gateway, run: CheckpointRepository) -> None:
@@ -95,7 +95,7 @@ def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: Gateway, credentials: 
         CheckpointRepository(Store(s3.config()), prefix, world_size=WORLD, compatibility_key="").probe("nonce")
 
 
-class Losing(Store):
+class LostResponseStore(Store):
     """An S3 client whose first write succeeds on the server but gets no response."""
 
     lost = False
@@ -109,18 +109,18 @@ class Losing(Store):
 
 
 def test_probe_recovers_from_a_lost_response(s3: Gateway, credentials: None) -> None:
-    run = CheckpointRepository(Losing(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
-    watch = RunScanner(config(s3), "boot", run)
-    watch.directive = Directive(attempt=1, run=False, slot=0)
-    seen = []
+    run = CheckpointRepository(LostResponseStore(s3.config()), PREFIX, world_size=WORLD, compatibility_key="")
+    scanner = RunScanner(config(s3), "boot", run)
+    scanner.directive = Directive(attempt=1, run=False, slot=0)
+    states = []
     for _ in range(2):
-        watch.scan(1)
-        assert watch.run_state is not None
-        seen.append(watch.run_state.store)
-    assert seen == [StoreState.UNREACHABLE, StoreState.OK]
+        scanner.scan(1)
+        assert scanner.run_state is not None
+        states.append(scanner.run_state.store)
+    assert states == [StoreState.UNREACHABLE, StoreState.OK]
 
 
-class Forgetful(Store):
+class UnconditionalStore(Store):
     """An S3 client that simulates a store without conditional writes."""
 
     ignored = ""
@@ -132,7 +132,7 @@ class Forgetful(Store):
 
 @pytest.mark.parametrize(("ignored", "named"), [("new", "If-None-Match"), ("etag", "If-Match")])
 def test_a_store_that_ignores_conditions_is_refused(s3: Gateway, credentials: None, ignored: str, named: str) -> None:
-    store = Forgetful(s3.config())
+    store = UnconditionalStore(s3.config())
     store.ignored = ignored
     with pytest.raises(StoreRejectedError, match=named):
         CheckpointRepository(store, PREFIX, world_size=WORLD, compatibility_key="").probe("nonce")
@@ -178,12 +178,12 @@ def test_scan_reports_store_problems(
 ) -> None:
     if problem == "silent":
         monkeypatch.setattr("ciuic_trainer.storage.s3.READ_SECONDS", READ_SECONDS)
-    mute = socket.create_server(("127.0.0.1", 0))  # accepts connections but never responds
+    unresponsive = socket.create_server(("127.0.0.1", 0))  # accepts connections but never responds
     changes: dict[str, dict[str, Any]] = {
         "bucket": {"bucket": "nowhere"},
         "name": {"bucket": "No/Bucket"},
         "endpoint": {"endpoint": "not a url"},
-        "silent": {"endpoint": f"http://127.0.0.1:{mute.getsockname()[1]}"},
+        "silent": {"endpoint": f"http://127.0.0.1:{unresponsive.getsockname()[1]}"},
     }
     if problem == "none":
         monkeypatch.delenv("AWS_ACCESS_KEY_ID")
@@ -193,21 +193,21 @@ def test_scan_reports_store_problems(
         monkeypatch.setenv("AWS_ACCESS_KEY_ID" if problem == "key" else "AWS_SECRET_ACCESS_KEY", "wrong")
     if problem == "down":
         s3.stop()
-    began = time.monotonic()
-    run, why = None, ""
+    started_at = time.monotonic()
+    run, store_error = None, ""
     try:
         run = CheckpointRepository(
             Store(s3.config(**changes.get(problem, {}))), PREFIX, world_size=WORLD, compatibility_key=""
         )
     except StoreRejectedError as error:
-        why = str(error)
-    watch = RunScanner(config(s3), "boot", run, why)
-    watch.directive = Directive(attempt=1, run=False, slot=0, claim=True)
-    watch.scan(1)
-    assert watch.run_state is not None
-    assert (watch.run_state.store, watch.run_state.scanned_attempt) == (state, 1)
-    assert expected in watch.run_state.message
-    assert time.monotonic() - began < 3 * READ_SECONDS, "the scan ends after the first timeout"
+        store_error = str(error)
+    scanner = RunScanner(config(s3), "boot", run, store_error)
+    scanner.directive = Directive(attempt=1, run=False, slot=0, claim=True)
+    scanner.scan(1)
+    assert scanner.run_state is not None
+    assert (scanner.run_state.store, scanner.run_state.scanned_attempt) == (state, 1)
+    assert expected in scanner.run_state.message
+    assert time.monotonic() - started_at < 3 * READ_SECONDS, "the scan ends after the first timeout"
 
 
 def test_multipart_upload_to_a_stopped_store_raises_unreachable(
@@ -219,15 +219,15 @@ def test_multipart_upload_to_a_stopped_store_raises_unreachable(
         put(run, CheckpointId(10, 1), 0, 3 * PART_BYTES)
 
 
-def answering(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> Store:
+def make_fake_store(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> Store:
     """Return a client for a fake HTTPS store. The responses in these tests are based on user reports about real stores."""
     send = URLLib3Session.send  # threads of other tests may still call their stores
 
-    def instead(self: URLLib3Session, request: Any) -> Any:
-        return answer(request) if request.url.startswith(NOWHERE) else send(self, request)
+    def fake_send(self: URLLib3Session, request: Any) -> Any:
+        return answer(request) if request.url.startswith(FAKE_ENDPOINT) else send(self, request)
 
-    monkeypatch.setattr(URLLib3Session, "send", instead)
-    return Store(StoreConfig(bucket="bucket", prefix="", endpoint=NOWHERE, **fields))
+    monkeypatch.setattr(URLLib3Session, "send", fake_send)
+    return Store(StoreConfig(bucket="bucket", prefix="", endpoint=FAKE_ENDPOINT, **fields))
 
 
 def response(url: str, status: int, text: str = "", etag: str = '"e"') -> AWSResponse:
@@ -244,9 +244,9 @@ def test_uploads_do_not_use_trailing_checksums(credentials: None, monkeypatch: p
             request.url, 200, "<R><UploadId>u</UploadId></R>" if request.url.endswith("uploads") else "<R/>"
         )
 
-    quiet = answering(monkeypatch, answer)
-    quiet.put("a", b"1", new=True)
-    quiet.upload("b", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
+    client = make_fake_store(monkeypatch, answer)
+    client.put("a", b"1", new=True)
+    client.upload("b", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
     assert Counter(request.method for request in sent) == {"PUT": 4, "POST": 2}
     for request in sent:
         names = {name.lower() for name in request.headers}
@@ -275,16 +275,16 @@ def test_rejections_include_a_remedy(
     credentials: None, monkeypatch: pytest.MonkeyPatch, status: int, code: str, message: str, expected: str
 ) -> None:
     body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
-    strict = answering(monkeypatch, lambda request: response(request.url, status, body))
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, status, body))
     with pytest.raises(StoreRejectedError, match=re.escape(expected)):
-        strict.put("a", b"1")
+        client.put("a", b"1")
 
 
 def test_proxy_404_does_not_mean_a_missing_object(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint that is reported missing would be abandoned permanently."""
-    behind = answering(monkeypatch, lambda request: response(request.url, 404, "404 page not found"))
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, 404, "404 page not found"))
     with pytest.raises(StoreUnreachableError):
-        behind.get("a")
+        client.get("a")
 
 
 def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,13 +295,13 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
             raise SSLError("DECRYPTION_FAILED_OR_BAD_RECORD_MAC")
 
     broken = HTTPResponse(Altered(b"x"), preload_content=False)
-    store = answering(monkeypatch, lambda request: AWSResponse(request.url, 200, {"ETag": "e"}, broken))
+    store = make_fake_store(monkeypatch, lambda request: AWSResponse(request.url, 200, {"ETag": "e"}, broken))
     with pytest.raises(StoreUnreachableError, match="was interrupted"):
         store.get("a")
 
 
 def test_commit_retries_throttled_record_reads(s3: Gateway, credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    ranks, checkpoint, asked = 40, CheckpointId(10, 1), Counter[str]()
+    ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(Store(s3.config()), PREFIX, world_size=ranks, compatibility_key="")
     for rank in range(ranks):
@@ -312,12 +312,12 @@ def test_commit_retries_throttled_record_reads(s3: Gateway, credentials: None, m
     original = URLLib3Session.send
 
     def busy(self: URLLib3Session, request: Any) -> Any:
-        asked[request.url] += request.url.startswith(s3.endpoint) and request.url.endswith("5.json")
-        return response(request.url, 503) if asked[request.url] == 1 else original(self, request)
+        requests[request.url] += request.url.startswith(s3.endpoint) and request.url.endswith("5.json")
+        return response(request.url, 503) if requests[request.url] == 1 else original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", busy)
     assert run.commit(checkpoint, (attempt_link(1),)) == []
-    assert sum(asked.values()) == 2 * 4
+    assert sum(requests.values()) == 2 * 4
 
 
 def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
@@ -327,15 +327,15 @@ def test_shard_is_not_uploaded_again_after_a_lost_completion_response(
     sent: list[str] = []
     original = URLLib3Session.send
 
-    def impatient(self: URLLib3Session, request: Any) -> Any:
+    def time_out_completion(self: URLLib3Session, request: Any) -> Any:
         if request.url.startswith(s3.endpoint):  # uploads of earlier tests may still be retrying
             sent.append(request.method)
         answer = original(self, request)
-        joins = request.method == "POST" and "uploadId=" in request.url
-        return response(request.url, 504) if joins and answer.status_code == 200 else answer
+        is_completion = request.method == "POST" and "uploadId=" in request.url
+        return response(request.url, 504) if is_completion and answer.status_code == 200 else answer
 
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
-    monkeypatch.setattr(URLLib3Session, "send", impatient)
+    monkeypatch.setattr(URLLib3Session, "send", time_out_completion)
     put(run, CheckpointId(10, 1), 0, 2 * PART_BYTES + 1)
     assert sent.count("PUT") == 3 + 1, "three parts and the record"
 

@@ -26,31 +26,31 @@ from tests.support.waiting import eventually
 
 
 @dataclass
-class Neighbours(Job):
+class ReplicatedJob(Job):
     """A job in which each pod replicates the newest snapshot of the previous slot."""
 
-    def beside(self, attempt: int, slot: int) -> dict[str, Any]:
-        neighbours = []
+    def get_extra_fields(self, attempt: int, slot: int) -> dict[str, Any]:
+        peers = []
         for other in {*self.slots} - {slot}:
             incarnation = self.agents[other].incarnation
             report = self.hub.newest(incarnation)
             listener = report.listener if report else None
-            neighbours.append(Peer(slot=other, incarnation=incarnation, listener=listener))
-        return {"peers": tuple(neighbours), "token": f"token of {attempt}"}
+            peers.append(Peer(slot=other, incarnation=incarnation, listener=listener))
+        return {"peers": tuple(peers), "token": f"token of {attempt}"}
 
-    async def here(self) -> None:
+    async def wait_for_listeners(self) -> None:
         for slot in self.slots:
-            await self.told(slot, "a listener", lambda r: r.listener)
+            await self.wait_for_report(slot, "a listener", lambda r: r.listener)
 
     async def replace(self, slot: int, incarnation: int) -> None:
         """Kill the pod in a slot and start a replacement with an empty memory tier."""
         self.agents[slot].kill()
-        new = self.another(incarnation, slot)
-        self.agents = tuple(new if one == slot else agent for one, agent in enumerate(self.agents))
-        await self.here()
+        new = self.start_agent(incarnation, slot)
+        self.agents = tuple(new if index == slot else agent for index, agent in enumerate(self.agents))
+        await self.wait_for_listeners()
 
 
-def keeps(step: int) -> Any:
+def has_replica(step: int) -> Any:
     return lambda report: step in {checkpoint.step for checkpoint in report.replica_checkpoints}
 
 
@@ -58,33 +58,33 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path
 ) -> None:
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
-    job = Neighbours(hub, new_agent, tmp_path, s3, settings=settings)
-    job.pods()
-    await job.here()
-    assert (await job.quiet(1)).verdict == Verdict.START
-    await job.go(1, None)
-    job.until(4, 4)
+    job = ReplicatedJob(hub, new_agent, tmp_path, s3, settings=settings)
+    job.start_pods()
+    await job.wait_for_listeners()
+    assert (await job.quiesce(1)).verdict == Verdict.START
+    await job.start_attempt(1, None)
+    job.set_target_steps(4, 4)
     await eventually("step 4 is committed", lambda: "manifests/4.a1.json" in s3.objects())
     s3.stop()
-    await job.steps(8, 8)
+    await job.train_to(8, 8)
     for slot in SLOTS:
-        await job.told(slot, "a replica of step 8", keeps(8))
+        await job.wait_for_report(slot, "a replica of step 8", has_replica(8))
 
     job.agents[1].kill()
     s3.start()
     await job.replace(1, incarnation=4)
-    choice = await job.quiet(2)
+    choice = await job.quiesce(2)
     assert choice.checkpoint == CheckpointId(8, 1)
     assert choice.message == "Resuming from step 8 (checkpoint 8.a1, from memory, using peer replicas for slot 1)."
-    reports = {slot: await job.told(slot, "a report", lambda _: True) for slot in SLOTS}
+    reports = {slot: await job.wait_for_report(slot, "a report", lambda _: True) for slot in SLOTS}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
     assert tiers == ["memory", "peer"]
-    await job.go(2, choice.checkpoint, tiers)
+    await job.start_attempt(2, choice.checkpoint, tiers)
     await job.agents[1].says("fetched checkpoint 8.a1 from the peer's memory")
     await eventually("the replacement uploads the lost pod's shard", lambda: "manifests/8.a1.json" in s3.objects())
-    await job.steps(9, 9)
+    await job.train_to(9, 9)
     for slot in SLOTS:
-        await job.told(slot, "a replica of step 9", keeps(9))
+        await job.wait_for_report(slot, "a replica of step 9", has_replica(9))
 
 
 async def test_slots_restore_from_memory_s3_and_peer(
@@ -92,106 +92,108 @@ async def test_slots_restore_from_memory_s3_and_peer(
 ) -> None:
     """Slot 0 survives and holds the replica of slot 2. The replica of slot 1 is lost with slot 2."""
     settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
-    job = Neighbours(hub, new_agent, tmp_path, s3, slots=(0, 1, 2), settings=settings)
-    job.pods()
-    await job.here()
-    await job.quiet(1)
-    await job.go(1, None, [""] * 3)
-    job.until(4, 4, 4)
+    job = ReplicatedJob(hub, new_agent, tmp_path, s3, slots=(0, 1, 2), settings=settings)
+    job.start_pods()
+    await job.wait_for_listeners()
+    await job.quiesce(1)
+    await job.start_attempt(1, None, [""] * 3)
+    job.set_target_steps(4, 4, 4)
     await eventually("step 4 is committed", lambda: "manifests/4.a1.json" in s3.objects())
-    await job.told(0, "a replica of step 4 of slot 2", keeps(4))
+    await job.wait_for_report(0, "a replica of step 4 of slot 2", has_replica(4))
 
     job.agents[2].kill()
     await job.replace(1, incarnation=4)
     await job.replace(2, incarnation=5)
-    choice = await job.quiet(2)
+    choice = await job.quiesce(2)
     assert choice.checkpoint == CheckpointId(4, 1)
-    reports = {slot: await job.told(slot, "a report", lambda _: True) for slot in job.slots}
+    reports = {slot: await job.wait_for_report(slot, "a report", lambda _: True) for slot in job.slots}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(job.slots)) for slot in job.slots]
     assert tiers == ["memory", "s3", "peer"]
-    await job.go(2, choice.checkpoint, tiers)
+    await job.start_attempt(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:
         await agent.says("fetched checkpoint 4.a1 from ")
-    came = [re.findall(r"fetched checkpoint 4.a1 from (.*)", agent.log) for agent in job.agents]
-    assert came == [[], ["S3"], ["the peer's memory"]]
+    sources = [re.findall(r"fetched checkpoint 4.a1 from (.*)", agent.log) for agent in job.agents]
+    assert sources == [[], ["S3"], ["the peer's memory"]]
 
 
 async def test_shard_request_requires_the_current_token(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
-    job = Neighbours(hub, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
-    job.pods()
-    await job.here()
-    await job.quiet(3)
-    await job.go(3, None)
-    await job.steps(1, 1)
-    report: Report = await job.told(0, "a replica of step 1", keeps(1))
+    job = ReplicatedJob(hub, new_agent, tmp_path, settings={"memory_every_steps": 1, "memory_peers": 1})
+    job.start_pods()
+    await job.wait_for_listeners()
+    await job.quiesce(3)
+    await job.start_attempt(3, None)
+    await job.train_to(1, 1)
+    report: Report = await job.wait_for_report(0, "a replica of step 1", has_replica(1))
     assert report.listener is not None
-    asked = (CheckpointId(1, 3), lambda: True, 1)
-    (size_bytes, chunks), _ = read_shard(report.listener, "token of 3", *asked)
+    arguments = (CheckpointId(1, 3), lambda: True, 1)
+    (size_bytes, chunks), _ = read_shard(report.listener, "token of 3", *arguments)
     assert sum(len(chunk) for chunk in chunks) == size_bytes > 0
     for token in ("token of 2", ""):
         with pytest.raises(StoreUnreachableError, match="rejected the token of this attempt"):
-            read_shard(report.listener, token, *asked)
+            read_shard(report.listener, token, *arguments)
 
 
-async def offered(
-    keeper: Replicator, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
+async def offer_snapshot(
+    holder: Replicator, listener: Listener, checkpoint: CheckpointId, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Offer a snapshot until its replication succeeds or fails. Offers are ignored during a transfer."""
 
-    def over() -> bool:
-        keeper.handle_offer(0, listener, msgspec.json.encode((checkpoint,)))
-        return checkpoint in keeper.list_replicas() or any(
+    def is_finished() -> bool:
+        holder.handle_offer(0, listener, msgspec.json.encode((checkpoint,)))
+        return checkpoint in holder.list_replicas() or any(
             f"cannot replicate the peer's checkpoint {checkpoint}" in line for line in caplog.messages
         )
 
-    await eventually(f"the replication of {checkpoint} ends", over)
+    await eventually(f"the replication of {checkpoint} ends", is_finished)
 
 
-async def neighbours(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerMonitor]:
+async def start_peers(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerMonitor]:
     """Set up two pods with two ranks each. Returns their launchers, the replica holder and the source's server."""
     config = agent_config(nodes=2, ranks_per_node=2, memory_peers=1)
-    launches = [Launcher(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
-    giver, keeper = (Replicator(config, launch) for launch in launches)
-    for slot, copies in enumerate((giver, keeper)):
+    launchers = [Launcher(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
+    source, holder = (Replicator(config, launcher) for launcher in launchers)
+    for slot, replicator in enumerate((source, holder)):
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
-        copies.apply_directive(directive)
-        copies.begin_attempt(directive)
-    listening = PeerMonitor(tls.create_identity(), "127.0.0.1", giver)
-    await listening.start()
-    return launches, keeper, listening
+        replicator.apply_directive(directive)
+        replicator.begin_attempt(directive)
+    server = PeerMonitor(tls.create_identity(), "127.0.0.1", source)
+    await server.start()
+    return launchers, holder, server
 
 
 async def test_complete_replica_is_retained_until_the_next_is_complete(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """For steps 2 and 3 only one shard is available, as if the other had been overwritten."""
-    launches, keeper, listening = await neighbours(tmp_path)
-    assert isinstance(listening.listener, Listener)
+    launchers, holder, server = await start_peers(tmp_path)
+    assert isinstance(server.listener, Listener)
     for step, ranks in ((1, (0, 1)), (2, (0,)), (3, (0,))):
         checkpoint, shard = CheckpointId(step, 1), memoryview(bytes([step]) * 100)
         for rank in ranks:
-            tier = launches[0].get_tiers(0)[rank]
+            tier = launchers[0].get_tiers(0)[rank]
             tier.prepare(len(shard), len(ranks))
             tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
-        await offered(keeper, listening.listener, checkpoint, caplog)
-        assert keeper.list_replicas() == (CheckpointId(1, 1),)
-    await listening.stop()
+        await offer_snapshot(holder, server.listener, checkpoint, caplog)
+        assert holder.list_replicas() == (CheckpointId(1, 1),)
+    await server.stop()
 
 
 async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The manifest may be missing, so a pod that restores from the replicas must upload and commit them again."""
-    launches, keeper, listening = await neighbours(tmp_path)
-    assert isinstance(listening.listener, Listener)
+    launchers, holder, server = await start_peers(tmp_path)
+    assert isinstance(server.listener, Listener)
     checkpoint, shard = CheckpointId(9, 1), memoryview(bytes(100))
-    for shards in launches[0].get_tiers(0).values():
+    for shards in launchers[0].get_tiers(0).values():
         shards.prepare(len(shard), 2)
         shards.write(checkpoint, persist=True, chunks=[shard], size_bytes=len(shard))
         pinned, _ = shards.pin(checkpoint)
         with pinned:
             pinned.finish_upload()
-    await offered(keeper, listening.listener, checkpoint, caplog)
-    kept = (held for shards in launches[1].get_replica_tiers(0).values() for held in shards.list_snapshots())
-    assert [held.pending for held in kept] == [True, True]
-    await listening.stop()
+    await offer_snapshot(holder, server.listener, checkpoint, caplog)
+    replicas = (
+        snapshot for shards in launchers[1].get_replica_tiers(0).values() for snapshot in shards.list_snapshots()
+    )
+    assert [snapshot.pending for snapshot in replicas] == [True, True]
+    await server.stop()

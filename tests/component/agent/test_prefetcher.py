@@ -17,7 +17,7 @@ from ciuic_trainer.checkpointing.manifest import DamagedCheckpointError
 from ciuic_trainer.ipc import data_requests
 from ciuic_trainer.ipc.data_requests import DataFile
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import exited, released
+from tests.component.agent.test_ranks import has_exited, request_start
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import rank_command
 from tests.support.processes.s3_server import Gateway
@@ -39,34 +39,34 @@ def source(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Write the token shards into the bucket's backing directory and return it."""
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
-    folder = s3.bucket_path / "tokens"
-    folder.mkdir()
+    directory = s3.bucket_path / "tokens"
+    directory.mkdir()
     for number, data in enumerate(SHARDS):
-        (folder / str(number)).write_bytes(data)
-    return folder
+        (directory / str(number)).write_bytes(data)
+    return directory
 
 
 class Pod:
     """A prefetcher as its ranks see it: they request files, which then appear in a directory."""
 
     def __init__(self, s3: Gateway, root: Path, disk: Path, limit_bytes: int = 0) -> None:
-        self.folder = root
-        self.folder.mkdir()
+        self.directory = root
+        self.directory.mkdir()
         self.cache = ShardCache(disk, limit_bytes, min_free_fraction=0.0)
-        self.preload = Prefetcher(s3.config(), self.cache)
-        self.preload.serve_directory(self.folder)
+        self.prefetcher = Prefetcher(s3.config(), self.cache)
+        self.prefetcher.serve_directory(self.directory)
 
-    def ask(self, *numbers: int, asker: str = "0") -> None:
-        data_requests.request_files(self.folder, asker, [shard(number) for number in numbers])
+    def request(self, *numbers: int, requester: str = "0") -> None:
+        data_requests.request_files(self.directory, requester, [shard(number) for number in numbers])
 
     def has(self, *numbers: int) -> bool:
-        return all((self.folder / str(number)).exists() for number in numbers)
+        return all((self.directory / str(number)).exists() for number in numbers)
 
     def read(self, number: int) -> bytes:
-        return (self.folder / str(number)).read_bytes()
+        return (self.directory / str(number)).read_bytes()
 
     def problem(self, number: int) -> data_requests.DownloadProblem | None:
-        return data_requests.read_problem(self.folder, str(number))
+        return data_requests.read_problem(self.directory, str(number))
 
 
 def test_shards_are_downloaded_and_reused_from_the_cache(
@@ -74,17 +74,17 @@ def test_shards_are_downloaded_and_reused_from_the_cache(
 ) -> None:
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))
     first = Pod(s3, tmp_path / "first", tmp_path / "disk")
-    first.ask(0, 1, 2)
+    first.request(0, 1, 2)
     until(lambda: first.has(0, 1, 2))
     assert [first.read(number) for number in (0, 1, 2)] == SHARDS[:3]
     s3.stop()
     second = Pod(s3, tmp_path / "second", tmp_path / "disk")
-    second.ask(2, 1)
+    second.request(2, 1)
     until(lambda: second.has(1, 2))
-    second.ask(2, 3)
+    second.request(2, 3)
     until(lambda: second.problem(3) is not None)
-    found = second.problem(3)
-    assert found is not None and not found.permanent, "an S3 outage is transient"
+    problem = second.problem(3)
+    assert problem is not None and not problem.permanent, "an S3 outage is transient"
     s3.start()
     until(lambda: second.has(3))
 
@@ -97,28 +97,28 @@ def test_corrupt_shards_are_not_used(
     ShardCache(disk).get_path(shard(0)).write_bytes(b"x" * SIZE_BYTES)
     (source / "1").write_bytes(b"y" * SIZE_BYTES)
     pod = Pod(s3, tmp_path / "pod", disk)
-    pod.ask(0, 1, 2)
+    pod.request(0, 1, 2)
     until(lambda: pod.has(0, 2))
     assert pod.read(0) == SHARDS[0]
-    until(lambda: (found := pod.problem(1)) is not None and found.permanent)
+    until(lambda: (problem := pod.problem(1)) is not None and problem.permanent)
     assert not pod.has(1) and "does not match the size or checksum" in caplog.messages[0]
     (source / "1").unlink()
-    until(lambda: (found := pod.problem(1)) is not None and "is not in" in found.message)
+    until(lambda: (problem := pod.problem(1)) is not None and "is not in" in problem.message)
 
 
 def test_only_unused_shards_are_evicted(s3: Gateway, source: Path, tmp_path: Path) -> None:
     disk = tmp_path / "disk"
-    one, other = (Pod(s3, tmp_path / name, disk, limit_bytes=3 * SIZE_BYTES) for name in ("one", "other"))
-    one.ask(0)
-    until(lambda: one.has(0))
-    other.ask(1, 2)
-    until(lambda: other.has(1, 2))
-    one.ask(0, 3)
-    until(lambda: one.problem(3) is not None)
-    assert other.has(1, 2) and one.has(0), "all three are in use"
-    other.ask(2)
-    until(lambda: one.has(3))
-    assert one.has(0) and other.has(2) and not other.has(1)
+    first, second = (Pod(s3, tmp_path / name, disk, limit_bytes=3 * SIZE_BYTES) for name in ("one", "other"))
+    first.request(0)
+    until(lambda: first.has(0))
+    second.request(1, 2)
+    until(lambda: second.has(1, 2))
+    first.request(0, 3)
+    until(lambda: first.problem(3) is not None)
+    assert second.has(1, 2) and first.has(0), "all three are in use"
+    second.request(2)
+    until(lambda: first.has(3))
+    assert first.has(0) and second.has(2) and not second.has(1)
     assert len(list(disk.iterdir())) == 3
 
 
@@ -134,12 +134,12 @@ def test_least_recently_used_shard_is_evicted_first(tmp_path: Path) -> None:
 
 
 def write_forever(disk: Path) -> None:
-    def pieces() -> Iterator[bytes]:
+    def chunks() -> Iterator[bytes]:
         yield b"torn"
         (disk / "writing").touch()
         signal.pause()
 
-    ShardCache(disk).put(shard(0), pieces())
+    ShardCache(disk).put(shard(0), chunks())
 
 
 def test_killed_writer_does_not_block_later_downloads(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_killed_writer_does_not_block_later_downloads(tmp_path: Path) -> None:
     assert cache.put(shard(0), [SHARDS[0]]) and cache.acquire(shard(0))
 
 
-def take_as_nobody(disk: Path) -> None:
+def acquire_as_other_user(disk: Path) -> None:
     os.setuid(65534)
     assert ShardCache(disk).acquire(shard(0)), "the cached shard is readable"
     with pytest.raises(PermissionError):
@@ -167,7 +167,7 @@ def test_a_cache_of_another_user_is_read() -> None:
         disk = Path(name)
         disk.chmod(0o755)
         assert ShardCache(disk, min_free_fraction=0.0).put(shard(0), [SHARDS[0]])
-        reader = multiprocessing.get_context("fork").Process(target=take_as_nobody, args=(disk,))
+        reader = multiprocessing.get_context("fork").Process(target=acquire_as_other_user, args=(disk,))
         reader.start()
         reader.join()
         assert reader.exitcode == 0
@@ -194,17 +194,17 @@ def test_cache_recovers_when_the_disk_fills_during_a_download(
     """Two pods download one shard each, but only one of them fits."""
     pod = Pod(s3, tmp_path / "pod", small_disk)
 
-    def pieces() -> Iterator[bytes]:
+    def chunks() -> Iterator[bytes]:
         yield SHARDS[0][: SIZE_BYTES // 2]
-        pod.ask(1)
+        pod.request(1)
         until(lambda: pod.has(1))
         yield SHARDS[0][SIZE_BYTES // 2 :]
 
     with pytest.raises(CacheFullError, match="disk of the data cache is full"):
-        ShardCache(small_disk, min_free_fraction=0.0).put(shard(0), pieces())
+        ShardCache(small_disk, min_free_fraction=0.0).put(shard(0), chunks())
     assert [path.name for path in small_disk.iterdir()] == [pod.cache.get_path(shard(1)).name]
     assert pod.read(1) == SHARDS[1]
-    pod.ask(0)
+    pod.request(0)
     until(lambda: pod.has(0))
     assert pod.read(0) == SHARDS[0]
 
@@ -218,17 +218,17 @@ async def test_rank_receives_data_without_credentials(
         store=s3.config(),
         command=rank_command("data", file.url, file.size_bytes, file.crc32),
     )
-    await released(hub, agent)
-    await hub.told(0, "the rank exits", exited)
+    await request_start(hub, agent)
+    await hub.told(0, "the rank exits", has_exited)
     await agent.says(f"has {SIZE_BYTES} bytes and keys []")
 
 
 def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tmp_path: Path) -> None:
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.preload._get_store("checkpoints")._client) as answers:
+    with Stubber(pod.prefetcher._get_store("checkpoints")._client) as stubber:
         for _ in range(20):
-            answers.add_client_error("get_object", "ExpiredToken", http_status_code=400)
-        pod.ask(0)
+            stubber.add_client_error("get_object", "ExpiredToken", http_status_code=400)
+        pod.request(0)
         until(lambda: pod.problem(0) is not None)
         problem = pod.problem(0)
         assert problem is not None and "ExpiredToken" in problem.message and not problem.permanent
@@ -239,9 +239,9 @@ def test_expired_keys_are_renewed_while_ranks_wait(source: Path, s3: Gateway, tm
 def test_missing_optional_file_appears_empty(source: Path, s3: Gateway, tmp_path: Path, code: str, status: int) -> None:
     """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     pod = Pod(s3, tmp_path / "pod", tmp_path / "disk")
-    with Stubber(pod.preload._get_store("models")._client) as answers:
-        answers.add_client_error("get_object", code, http_status_code=status)
+    with Stubber(pod.prefetcher._get_store("models")._client) as stubber:
+        stubber.add_client_error("get_object", code, http_status_code=status)
         index = DataFile(name="index", url="s3://models/small/model.safetensors.index.json", optional=True)
-        data_requests.request_files(pod.folder, "0", [index])
-        until(lambda: (pod.folder / "index").exists())
-    assert (pod.folder / "index").read_bytes() == b""
+        data_requests.request_files(pod.directory, "0", [index])
+        until(lambda: (pod.directory / "index").exists())
+    assert (pod.directory / "index").read_bytes() == b""

@@ -23,7 +23,7 @@ from ciuic_trainer.agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seco
 from ciuic_trainer.agent.diagnostics.recorder import MAX_LOCAL_FILES, DiagnosticsRecorder
 from ciuic_trainer.agent.ranks.group import RankInfo
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import exited, started
+from tests.component.agent.test_ranks import has_exited, start_ranks
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import go, rank_command
 from tests.support.processes.s3_server import Gateway
@@ -35,7 +35,7 @@ def prefork() -> bool:
     return True
 
 
-async def evidence(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
+async def request_diagnostics(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
     await hub.say(0, go(running.attempt, running.rendezvous, diagnostics_request_id=number))
     report = await hub.told(
         0, "the diagnostics", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
@@ -44,7 +44,7 @@ async def evidence(hub: Hub, running: Report, number: int = 1) -> Diagnostics:
     return report.diagnostics
 
 
-def innermost(stack: Stack) -> str:
+def get_innermost_function(stack: Stack) -> str:
     return stack.frames[0].rpartition(" ")[2] if stack.frames else ""
 
 
@@ -63,32 +63,32 @@ async def test_stack_shows_where_a_rank_is_stalled(
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     agent = new_agent(command=rank_command("stand-still", how, pipe))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     await eventually("the rank stalls", lambda: "stands still" in agent.log)
-    (stack,) = (await evidence(hub, running)).stacks
-    assert (stack.rank, innermost(stack), stack.process_state) == (0, function, state)
+    (stack,) = (await request_diagnostics(hub, running)).stacks
+    assert (stack.rank, get_innermost_function(stack), stack.process_state) == (0, function, state)
     assert busy or stack.cpu_share <= 0.05, "a blocked rank uses no CPU"
     assert len(agent.ranks()) == 1, "the rank survives the inspection"
 
 
 async def test_stack_of_a_stopped_rank_is_readable(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     await eventually("the rank sleeps", lambda: "sleeps" in agent.log)
     os.kill(agent.ranks()[0], signal.SIGSTOP)
-    (stack,) = (await evidence(hub, running)).stacks
-    assert (stack.process_state, innermost(stack)) == ("T", "forever")
+    (stack,) = (await request_diagnostics(hub, running)).stacks
+    assert (stack.process_state, get_innermost_function(stack)) == ("T", "forever")
 
 
 async def test_rank_is_inspected_instead_of_its_wrapper_shell(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     """The process that writes the progress record is the one to inspect."""
     agent = new_agent(command=("sh", "-c", f"{shlex.join(rank_command('train', tmp_path / 'until'))}; exit $?"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     running = await hub.told(
         0, "the rank is training", lambda report: bool(report.ranks) and report.ranks[0].phase == "step"
     )
     os.kill(agent.ranks()[-1], signal.SIGSTOP)
-    (stack,) = (await evidence(hub, running)).stacks
+    (stack,) = (await request_diagnostics(hub, running)).stacks
     # The rank polls a file, so `train` may not be the innermost frame.
     assert stack.process_state == "T" and "train" in [frame.rpartition(" ")[2] for frame in stack.frames]
 
@@ -108,13 +108,13 @@ def test_busy_process_survives_repeated_stack_dumps() -> None:
     with subprocess.Popen([sys.executable, "-c", CALLS], stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout is not None and busy.stdout.readline() == b"calls\n"
-            found = [stacks.read_stacks(busy.pid) for _ in range(100)]
+            samples = [stacks.read_stacks(busy.pid) for _ in range(100)]
             assert _read_cpu_seconds(busy.pid) > 0
             assert busy.poll() is None
         finally:
             busy.kill()
-    whole = [threads for threads, _ in found if threads and threads[0].frames[-1] == "<string>:7 <module>"]
-    assert len(whole) > len(found) / 2, "most samples of a running process are complete"
+    complete = [threads for threads, _ in samples if threads and threads[0].frames[-1] == "<string>:7 <module>"]
+    assert len(complete) > len(samples) / 2, "most samples of a running process are complete"
 
 
 WITH_WORKERS = """
@@ -127,8 +127,8 @@ signal.pause()
 """
 
 
-def subject(rank: int, pid: int, folder: Path) -> RankInfo:
-    return RankInfo(rank=rank, pid=pid, exit_code=None, collectives_file=folder / "none", progress={}, lines=())
+def make_rank_info(rank: int, pid: int, directory: Path) -> RankInfo:
+    return RankInfo(rank=rank, pid=pid, exit_code=None, collectives_file=directory / "none", progress={}, lines=())
 
 
 def test_all_ranks_and_a_limited_number_of_children_are_inspected(
@@ -145,17 +145,19 @@ def test_all_ranks_and_a_limited_number_of_children_are_inspected(
     ]
     try:
         assert [rank.stdout.readline() for rank in ranks if rank.stdout] == [b"\n"] * len(ranks)
-        told, whole = inspect_ranks([subject(number, rank.pid, tmp_path) for number, rank in enumerate(ranks)])
+        summaries, details = inspect_ranks(
+            [make_rank_info(number, rank.pid, tmp_path) for number, rank in enumerate(ranks)]
+        )
     finally:
         for rank in ranks:
             os.killpg(rank.pid, signal.SIGKILL)
             rank.communicate()
-    assert [(stack.rank, stack.process_state, innermost(stack)) for stack in told] == [
+    assert [(stack.rank, stack.process_state, get_innermost_function(stack)) for stack in summaries] == [
         (number, "S", "<module>") for number in range(8)
     ]
-    assert [len(rank["children"]) for rank in whole["ranks"]] == [MAX_CHILDREN, *workers[1:]]
-    assert [rank["children_left_out"] for rank in whole["ranks"]] == [3, *[0] * 7]
-    assert all(rank["children"][0]["stacks"] for rank in whole["ranks"])
+    assert [len(rank["children"]) for rank in details["ranks"]] == [MAX_CHILDREN, *workers[1:]]
+    assert [rank["children_left_out"] for rank in details["ranks"]] == [3, *[0] * 7]
+    assert all(rank["children"][0]["stacks"] for rank in details["ranks"])
 
 
 WITH_A_THREAD = """
@@ -174,42 +176,42 @@ def test_diagnostics_include_all_threads(tmp_path: Path, monkeypatch: pytest.Mon
     with subprocess.Popen([sys.executable, "-c", WITH_A_THREAD], stdout=subprocess.PIPE) as rank:
         try:
             assert rank.stdout is not None and rank.stdout.readline() == b"\n"
-            _, whole = inspect_ranks([subject(0, rank.pid, tmp_path)])
+            _, details = inspect_ranks([make_rank_info(0, rank.pid, tmp_path)])
         finally:
             rank.kill()
-    frames = {thread["name"]: " ".join(thread["frames"]) for thread in whole["ranks"][0]["stacks"][-1]}
+    frames = {thread["name"]: " ".join(thread["frames"]) for thread in details["ranks"][0]["stacks"][-1]}
     assert frames.keys() == {"MainThread", "reader"} and "read_for_ever" in frames["reader"]
 
 
 def test_rank_is_inspected_before_it_reports_progress(tmp_path: Path) -> None:
     """Until then, the progress record contains the agent's PID."""
     with subprocess.Popen(["sleep", "600"]) as rank:
-        begun = dataclasses.replace(subject(0, rank.pid, tmp_path), progress={"pid": os.getpid()})
+        target = dataclasses.replace(make_rank_info(0, rank.pid, tmp_path), progress={"pid": os.getpid()})
         try:
-            _, whole = inspect_ranks([begun])
+            _, details = inspect_ranks([target])
         finally:
             rank.kill()
-    assert whole["ranks"][0]["pid"] == rank.pid
+    assert details["ranks"][0]["pid"] == rank.pid
 
 
-class HeldUp:
+class TimeoutClock:
     """A fake per-thread clock and a stack reader that always times out."""
 
     def __init__(self, threads: int) -> None:
-        self._own = threading.local()
-        self._all_at_once = threading.Barrier(threads)
+        self._local = threading.local()
+        self._barrier = threading.Barrier(threads)
         self.longest_seconds = 0.0
 
     def monotonic(self) -> float:
-        return getattr(self._own, "now", 0.0)
+        return getattr(self._local, "now", 0.0)
 
     def sleep(self, seconds: float) -> None:
-        self._own.now = self.monotonic() + seconds
-        self.longest_seconds = max(self.longest_seconds, self._own.now)
+        self._local.now = self.monotonic() + seconds
+        self.longest_seconds = max(self.longest_seconds, self._local.now)
 
     def read(self, pid: int) -> tuple[tuple[stacks.ThreadStack, ...], str]:
         if self.monotonic() == 0.0:
-            self._all_at_once.wait(60.0)
+            self._barrier.wait(60.0)
         self.sleep(stacks.READ_TIMEOUT_SECONDS)
         return (), "timed out"
 
@@ -217,35 +219,35 @@ class HeldUp:
 def test_unreadable_processes_do_not_exceed_the_diagnostics_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    time = HeldUp(threads=8)
+    time = TimeoutClock(threads=8)
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.time", time)
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect._read_cpu_seconds", lambda pid: time.monotonic() / 2)
     monkeypatch.setattr(stacks, "read_stacks", time.read)
     monkeypatch.setattr("ciuic_trainer.agent.diagnostics.collect.list_descendants", lambda pid: [1] * MAX_CHILDREN)
-    told, whole = inspect_ranks([subject(number, os.getpid(), tmp_path) for number in range(8)])
-    assert len(told) == 8 and all(rank["children_left_out"] > 0 for rank in whole["ranks"])
+    summaries, details = inspect_ranks([make_rank_info(number, os.getpid(), tmp_path) for number in range(8)])
+    assert len(summaries) == 8 and all(rank["children_left_out"] > 0 for rank in details["ranks"])
     assert time.longest_seconds < DIAGNOSTICS_TIMEOUT_SECONDS - 1, "time must remain to send the report"
-    assert {stack.cpu_share for stack in told} == {0.5}
+    assert {stack.cpu_share for stack in summaries} == {0.5}
 
 
 async def test_non_python_rank_has_an_empty_stack(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sh", "-c", "sleep 600"))
-    running = await started(hub, agent)
-    (stack,) = (await evidence(hub, running)).stacks
+    running = await start_ranks(hub, agent)
+    (stack,) = (await request_diagnostics(hub, running)).stacks
     assert stack.frames == ()
     assert agent.ranks() != []
 
 
 async def test_diagnostics_are_collected_once_per_request(hub: Hub, new_agent: NewAgent, s3: Gateway) -> None:
     agent = new_agent(command=rank_command("sleep"), store=s3.config("runs/tiny"), environment=s3.environment())
-    running = await started(hub, agent)
-    await evidence(hub, running)
+    running = await start_ranks(hub, agent)
+    await request_diagnostics(hub, running)
     await hub.told(0, "the diagnostics are uploaded", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
-    (kept,) = s3.bucket_path.rglob("evidence/**/*.json")
-    written = kept.stat().st_mtime_ns
-    await evidence(hub, running)
-    assert (await evidence(hub, running, number=2)).request_id == 2
-    assert kept.stat().st_mtime_ns == written
+    (stored,) = s3.bucket_path.rglob("evidence/**/*.json")
+    written = stored.stat().st_mtime_ns
+    await request_diagnostics(hub, running)
+    assert (await request_diagnostics(hub, running, number=2)).request_id == 2
+    assert stored.stat().st_mtime_ns == written
 
 
 async def test_failure_diagnostics_are_uploaded(hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path) -> None:
@@ -253,18 +255,18 @@ async def test_failure_diagnostics_are_uploaded(hub: Hub, new_agent: NewAgent, s
     lines = [*(f"step {step}" for step in range(1, 300)), "KeyError: 'x'"]
     command = rank_command("crash-on", trigger, *lines)
     agent = new_agent(command=command, store=s3.config("runs/tiny"), environment=s3.environment())
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     trigger.touch()
-    await hub.told(0, "the rank exits", exited)
+    await hub.told(0, "the rank exits", has_exited)
     report = await hub.told(0, "the diagnostics URI", lambda r: r.diagnostics is not None and r.diagnostics.uri != "")
     assert report.diagnostics is not None
     assert report.diagnostics.uri == f"s3://{s3.bucket}/runs/tiny/evidence/a1/slot-00000.json"
-    kept: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
-    (rank,) = kept["ranks"]
+    stored: dict[str, Any] = json.loads((s3.bucket_path / "runs/tiny/evidence/a1/slot-00000.json").read_text())
+    (rank,) = stored["ranks"]
     assert rank["exit_code"] == 1
     assert rank["last_lines"] == lines[-200:]
-    assert "MemAvailable" in kept["pod"]["/proc/meminfo"]
-    assert kept["memory"].keys() >= {"used_bytes", "limit_bytes"}
+    assert "MemAvailable" in stored["pod"]["/proc/meminfo"]
+    assert stored["memory"].keys() >= {"used_bytes", "limit_bytes"}
 
 
 async def test_diagnostics_are_available_in_the_pod_without_a_store(
@@ -273,15 +275,15 @@ async def test_diagnostics_are_available_in_the_pod_without_a_store(
     """`kubectl deepseek diagnostics` reads the attempt's newest file from the pod."""
     trigger = tmp_path / "crash"
     agent = new_agent(command=rank_command("crash-on", trigger, "KeyError: 'x'"))
-    running = await started(hub, agent)
+    running = await start_ranks(hub, agent)
     environment = os.environ | {"CIUIC_SCRATCH_PATH": str(agent.scratch)}
 
     def newest() -> dict[str, Any]:
-        said = subprocess.run(build_read_command(running.attempt), env=environment, capture_output=True)
-        return parse_diagnostics({"pod.json": said.stdout})[0]["ranks"][0] if said.returncode == 0 else {}
+        result = subprocess.run(build_read_command(running.attempt), env=environment, capture_output=True)
+        return parse_diagnostics({"pod.json": result.stdout})[0]["ranks"][0] if result.returncode == 0 else {}
 
     assert newest() == {}
-    await evidence(hub, running)
+    await request_diagnostics(hub, running)
     await eventually("the stall diagnostics", lambda: "stacks" in newest())
     trigger.touch()
     await eventually("the failure diagnostics", lambda: newest().get("exit_code") == 1)
@@ -289,40 +291,40 @@ async def test_diagnostics_are_available_in_the_pod_without_a_store(
 
 async def test_only_the_newest_local_files_are_retained(tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(None, tmp_path / "diagnostics", threads, lambda: None, dict)
+        recorder = DiagnosticsRecorder(None, tmp_path / "diagnostics", threads, lambda: None, dict)
         for attempt in range(1, MAX_LOCAL_FILES + 3):
-            witness.record_failure(attempt, 0, lambda: ())
-            await eventually("the file is written", (witness.directory / f"a{attempt}-0.json").exists)
-    assert {file.name for file in witness.directory.iterdir()} == {
+            recorder.record_failure(attempt, 0, lambda: ())
+            await eventually("the file is written", (recorder.directory / f"a{attempt}-0.json").exists)
+    assert {file.name for file in recorder.directory.iterdir()} == {
         f"a{attempt}-0.json" for attempt in range(3, MAX_LOCAL_FILES + 3)
     }
 
 
 async def test_late_upload_does_not_replace_newer_diagnostics(tmp_path: Path) -> None:
-    answers = threading.Event()
+    unblocked = threading.Event()
 
     def put(name: str, _: bytes) -> str:
-        return name if name.startswith("a2/") or answers.wait(60) else ""
+        return name if name.startswith("a2/") or unblocked.wait(60) else ""
 
     store = SimpleNamespace(put_diagnostics=put)
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
+        recorder = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
-            witness.record_failure(attempt, 0, lambda: ())
-        await eventually("the newer upload finishes", lambda: witness.newest is not None and bool(witness.newest.uri))
-        answers.set()
-        await eventually("the older upload finishes", witness.is_done)
-    assert witness.newest is not None and witness.newest.attempt == 2
+            recorder.record_failure(attempt, 0, lambda: ())
+        await eventually("the newer upload finishes", lambda: recorder.newest is not None and bool(recorder.newest.uri))
+        unblocked.set()
+        await eventually("the older upload finishes", recorder.is_done)
+    assert recorder.newest is not None and recorder.newest.attempt == 2
 
 
 async def test_blocked_uploads_do_not_occupy_the_shared_threads(tmp_path: Path) -> None:
-    answers = threading.Event()
-    store = SimpleNamespace(put_diagnostics=lambda *_: answers.wait(60))
+    unblocked = threading.Event()
+    store = SimpleNamespace(put_diagnostics=lambda *_: unblocked.wait(60))
     with ThreadPoolExecutor(1) as threads:
-        witness = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
+        recorder = DiagnosticsRecorder(store, tmp_path / "diagnostics", threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):
-            witness.record_failure(attempt, 0, lambda: ())
-            await eventually("the file is written", (witness.directory / f"a{attempt}-0.json").exists)
-        assert not witness.is_done()
-        answers.set()
-        await eventually("all uploads finish", witness.is_done)
+            recorder.record_failure(attempt, 0, lambda: ())
+            await eventually("the file is written", (recorder.directory / f"a{attempt}-0.json").exists)
+        assert not recorder.is_done()
+        unblocked.set()
+        await eventually("all uploads finish", recorder.is_done)

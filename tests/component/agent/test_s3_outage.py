@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 
 
 @contextmanager
-def silent(port: int) -> Iterator[None]:
+def unresponsive(port: int) -> Iterator[None]:
     """Accept connections on the port without ever responding."""
     with socket.create_server(("127.0.0.1", port)):
         yield
@@ -25,27 +25,27 @@ def silent(port: int) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("outage", "expected"),
-    [(overloaded, "503 SlowDown"), pytest.param(silent, "is unreachable", marks=pytest.mark.soak)],
+    [(overloaded, "503 SlowDown"), pytest.param(unresponsive, "is unreachable", marks=pytest.mark.soak)],
 )
 async def test_training_continues_during_an_s3_outage(
     hub: Hub, new_agent: NewAgent, s3: Gateway, tmp_path: Path, outage: object, expected: str
 ) -> None:
     job = Job(hub, new_agent, tmp_path, s3, settings={"checkpoint_every_steps": 2, "memory_every_steps": 1})
-    job.pods()
-    assert (await job.quiet(1)).verdict == Verdict.START
-    await job.go(1, None)
-    job.until(2, 2)
+    job.start_pods()
+    assert (await job.quiesce(1)).verdict == Verdict.START
+    await job.start_attempt(1, None)
+    job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
     s3.stop()
     with outage(s3.port):  # type: ignore[operator]
         for step in (5, 8, 11):
-            await job.steps(step, step)
-        seen = await job.told(0, f"the upload error: {expected}", lambda r: expected in r.upload.message)
-        assert seen.upload.failing_seconds > 0 and seen.upload.waiting_seconds > 0
-        await job.steps(14, 14)
+            await job.train_to(step, step)
+        report = await job.wait_for_report(0, f"the upload error: {expected}", lambda r: expected in r.upload.message)
+        assert report.upload.failing_seconds > 0 and report.upload.waiting_seconds > 0
+        await job.train_to(14, 14)
     s3.start()
     await eventually(
         "a checkpoint made meanwhile is committed",
         lambda: any(f"manifests/{step}.a1.json" in s3.objects() for step in range(4, 15)),
     )
-    await job.told(0, "uploads recover", lambda r: r.upload.failing_seconds == 0)
+    await job.wait_for_report(0, "uploads recover", lambda r: r.upload.failing_seconds == 0)

@@ -14,7 +14,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, Report
 from ciuic_trainer.checkpointing.shard_format import parse_shard
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesced
+from tests.component.agent.test_ranks import quiesce
 from tests.support import ROOT, WORKLOADS
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import AgentProcess, attempt_link, go
@@ -53,7 +53,9 @@ def prefork() -> bool:
     return True
 
 
-def pod(new_agent: NewAgent, s3: Gateway, command: Sequence[str], every_steps: int, ranks: int = 2) -> AgentProcess:
+def start_pod(
+    new_agent: NewAgent, s3: Gateway, command: Sequence[str], every_steps: int, ranks: int = 2
+) -> AgentProcess:
     return new_agent(
         incarnation=ranks,
         command=tuple(command),
@@ -67,23 +69,23 @@ def pod(new_agent: NewAgent, s3: Gateway, command: Sequence[str], every_steps: i
 async def start(hub: Hub, agent: AgentProcess, attempt: int, restore: CheckpointId | None = None) -> None:
     parent = restore.attempt if restore is not None else None
     lineage = (attempt_link(1),) if parent else ()
-    ready = await quiesced(hub, agent, attempt, parent=parent, lineage=lineage)
+    ready = await quiesce(hub, agent, attempt, parent=parent, lineage=lineage)
     lineage = (*lineage, attempt_link(attempt, parent, restore))
     await hub.say(agent.incarnation, go(attempt, ready.rendezvous, restore=restore, lineage=lineage, parent=parent))
 
 
-async def ended(hub: Hub, agent: AgentProcess, attempt: int) -> Report:
-    def told(report: Report) -> bool:
+async def wait_for_exit(hub: Hub, agent: AgentProcess, attempt: int) -> Report:
+    def is_finished(report: Report) -> bool:
         return (report.attempt, report.state) == (attempt, AgentState.EXITED) and report.uploads_done
 
-    return await hub.told(agent.incarnation, f"the end of attempt {attempt}", told)
+    return await hub.told(agent.incarnation, f"the end of attempt {attempt}", is_finished)
 
 
-def codes(report: Report) -> list[int | None]:
+def get_exit_codes(report: Report) -> list[int | None]:
     return [rank.exit_code for rank in report.ranks]
 
 
-def trained(agent: AgentProcess, checkpoint: CheckpointId) -> list[bytes]:
+def read_training_state(agent: AgentProcess, checkpoint: CheckpointId) -> list[bytes]:
     """Return the parameters and optimizer moments in each rank's snapshot."""
     parts = []
     for rank in (0, 1):
@@ -100,21 +102,23 @@ async def test_resumed_example_matches_an_uninterrupted_run(
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(next(yaml.safe_load_all((EXAMPLES / f"{example}.yaml").read_text()))["data"]["train.py"])
-    agent = pod(new_agent, s3, (sys.executable, str(WITH_PACKAGES), str(script), "6"), every_steps=3)
+    agent = start_pod(new_agent, s3, (sys.executable, str(WITH_PACKAGES), str(script), "6"), every_steps=3)
     await start(hub, agent, 1)
-    report = await ended(hub, agent, 1)
-    assert codes(report) == [0, 0] and [rank.step for rank in report.ranks] == [6, 6], agent.log
+    report = await wait_for_exit(hub, agent, 1)
+    assert get_exit_codes(report) == [0, 0] and [rank.step for rank in report.ranks] == [6, 6], agent.log
     assert report.metrics is not None and report.metrics.loss is not None and float(report.metrics.loss) < 5.5
     await agent.says("ZeRO stage 3: this rank holds")
     assert "started by exec" not in agent.log
-    held, whole = map(int, re.findall(r"ZeRO stage 3: this rank holds (\d+) of (\d+) parameters", agent.log)[0])
-    assert held == whole // 2
+    local_count, total_count = map(
+        int, re.findall(r"ZeRO stage 3: this rank holds (\d+) of (\d+) parameters", agent.log)[0]
+    )
+    assert local_count == total_count // 2
     assert {"manifests/3.a1.json", "manifests/6.a1.json"} <= {*s3.objects()}
 
-    undisturbed = trained(agent, CheckpointId(6, 1))
+    undisturbed = read_training_state(agent, CheckpointId(6, 1))
     await start(hub, agent, 2, restore=CheckpointId(3, 1))
-    assert codes(await ended(hub, agent, 2)) == [0, 0], agent.log
-    assert trained(agent, CheckpointId(6, 2)) == undisturbed
+    assert get_exit_codes(await wait_for_exit(hub, agent, 2)) == [0, 0], agent.log
+    assert read_training_state(agent, CheckpointId(6, 2)) == undisturbed
 
 
 async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_world_size(
@@ -122,16 +126,16 @@ async def test_plain_pytorch_script_stops_on_sigterm_and_resumes_at_another_worl
 ) -> None:
     script = tmp_path / "train.py"
     script.write_text(PLAIN)
-    agent = pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000)
+    agent = start_pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000)
     await start(hub, agent, 1)
     await eventually("some steps", lambda: "rank 1 step 5 " in agent.log)
     os.kill(agent.ranks()[0], signal.SIGTERM)
-    report = await ended(hub, agent, 1)
-    assert codes(report) == [STOPPED_EXIT_CODE, STOPPED_EXIT_CODE], agent.log
+    report = await wait_for_exit(hub, agent, 1)
+    assert get_exit_codes(report) == [STOPPED_EXIT_CODE, STOPPED_EXIT_CODE], agent.log
     (last,) = {rank.step for rank in report.ranks}
     assert f"manifests/{last}.a1.json" in s3.objects()
 
-    alone = pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000, ranks=1)
-    await start(hub, alone, 2, restore=CheckpointId(last, 1))
-    await eventually("training resumes", lambda: f"rank 0 step {last + 2} " in alone.log)
-    assert f"rank 0 step {last} " not in alone.log
+    single_rank = start_pod(new_agent, s3, (sys.executable, str(script)), every_steps=1000, ranks=1)
+    await start(hub, single_rank, 2, restore=CheckpointId(last, 1))
+    await eventually("training resumes", lambda: f"rank 0 step {last + 2} " in single_rank.log)
+    assert f"rank 0 step {last} " not in single_rank.log

@@ -30,8 +30,8 @@ def test_backends_of_one_group_are_tracked_separately(tmp_path: Path) -> None:
 
     file = tmp_path / "answer"
     file.write_text("\n".join((dump("gloo:broadcast", 28, 29, 30), dump("nccl:_all_gather_base", 6, 7))))
-    told = flight_recorder.select_for_report(flight_recorder.read_dump(file), ranks=1)
-    assert told == (
+    reported = flight_recorder.select_for_report(flight_recorder.read_dump(file), ranks=1)
+    assert reported == (
         Collective(group="gloo:0", number=29, operation="broadcast", completed=True),
         Collective(group="gloo:0", number=30, operation="broadcast", completed=True),
         Collective(group="nccl:0", number=6, operation="_all_gather_base", completed=True),

@@ -13,15 +13,15 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution
 from ciuic_trainer.agent.diagnostics import stacks
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_evidence import evidence, innermost
+from tests.component.agent.test_diagnostics import get_innermost_function, request_diagnostics
 from tests.component.agent.test_hangs import SCRIPT
-from tests.component.agent.test_ranks import exited, quiesced, started
+from tests.component.agent.test_ranks import has_exited, quiesce, start_ranks
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import AgentProcess, go, rank_command
 from tests.support.waiting import eventually
 
-ENDS = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
-STANDS = {
+EXIT_CODES = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
+STALL_FUNCTIONS = {
     Chaos.LOOP: "_loop",
     Chaos.LOCK: "_deadlock",
     Chaos.GIL: "_deadlock_with_gil",
@@ -34,7 +34,7 @@ def prefork() -> bool:
     return True
 
 
-def hurt(agent: AgentProcess, what: Chaos, rank: int = 0) -> subprocess.CompletedProcess[str]:
+def inject_fault(agent: AgentProcess, fault: Chaos, rank: int = 0) -> subprocess.CompletedProcess[str]:
     """Run the fault injection command with the container's environment, as `kubectl exec` would."""
     environment = {
         "PATH": os.environ["PATH"],
@@ -42,82 +42,85 @@ def hurt(agent: AgentProcess, what: Chaos, rank: int = 0) -> subprocess.Complete
         "CIUIC_SCRATCH_PATH": str(agent.scratch),
         agent_config.ENV: agent_config.encode(agent.config),
     }
-    command = [sys.executable, "-m", "ciuic_trainer.chaos", what.value, str(rank)]
+    command = [sys.executable, "-m", "ciuic_trainer.chaos", fault.value, str(rank)]
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 
-async def ended(hub: Hub, attempt: int) -> Report:
-    return await hub.told(0, "the ranks exit", lambda r: r.attempt == attempt and exited(r))
+async def wait_for_exit(hub: Hub, attempt: int) -> Report:
+    return await hub.told(0, "the ranks exit", lambda r: r.attempt == attempt and has_exited(r))
 
 
 async def test_crash_faults_give_the_expected_exit_code(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
-    for attempt, (what, code) in enumerate(ENDS.items(), start=1):
-        await started(hub, agent, attempt)
+    for attempt, (fault, code) in enumerate(EXIT_CODES.items(), start=1):
+        await start_ranks(hub, agent, attempt)
         (pid,) = agent.ranks()
-        assert hurt(agent, what).stdout == f"process {pid}\n"
-        report = await ended(hub, attempt)
-        assert [rank.exit_code for rank in report.ranks] == [code], what
+        assert inject_fault(agent, fault).stdout == f"process {pid}\n"
+        report = await wait_for_exit(hub, attempt)
+        assert [rank.exit_code for rank in report.ranks] == [code], fault
     await agent.says("ChaosError: fault injected by kubectl deepseek chaos")
 
 
-def stands_at(pid: int, place: str) -> bool:
-    return place in str(stacks.read_stacks(pid))
+def is_stalled_in(pid: int, function: str) -> bool:
+    return function in str(stacks.read_stacks(pid))
 
 
 async def test_hang_faults_stall_in_the_expected_function(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"), chaos=True)
-    for attempt, (what, place) in enumerate(STANDS.items(), start=1):
-        running = await started(hub, agent, attempt)
-        assert hurt(agent, what).returncode == 0
+    for attempt, (fault, function) in enumerate(STALL_FUNCTIONS.items(), start=1):
+        running = await start_ranks(hub, agent, attempt)
+        assert inject_fault(agent, fault).returncode == 0
         (pid,) = agent.ranks()
-        await eventually("the fault takes effect", partial(stands_at, pid, place))
-        found = await evidence(hub, running, attempt)
-        assert [innermost(stack) for stack in found.stacks] == [place]
+        await eventually("the fault takes effect", partial(is_stalled_in, pid, function))
+        diagnostics = await request_diagnostics(hub, running, attempt)
+        assert [get_innermost_function(stack) for stack in diagnostics.stacks] == [function]
 
 
 async def test_mismatched_collective_is_attributed_to_its_rank(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=(sys.executable, str(SCRIPT), "well", "gloo"), ranks_per_node=3, chaos=True)
-    ready = await quiesced(hub, agent, 1)
+    ready = await quiesce(hub, agent, 1)
     await hub.say(0, go(1, ready.rendezvous))
     await hub.told(0, "steps", lambda r: len(r.ranks) == 3 and all(s.step >= 3 for s in r.ranks))
-    assert hurt(agent, Chaos.COLLECTIVE, rank=1).returncode == 0
+    assert inject_fault(agent, Chaos.COLLECTIVE, rank=1).returncode == 0
 
-    def stand_still(newest: Report) -> bool:
+    def is_stalled(newest: Report) -> bool:
         """Require three reports without progress, because a brief system pause looks like a stall in one."""
         steps = {tuple(state.step for state in report.ranks) for report in hub.reports[0][-3:]}
         return len(steps) == 1 and all(state.stalled_seconds > 1.0 for state in newest.ranks)
 
-    running = await hub.told(0, "all ranks stall", stand_still)
-    found = await evidence(hub, running)
+    running = await hub.told(0, "all ranks stall", is_stalled)
+    diagnostics = await request_diagnostics(hub, running)
     verdict = hang_attribution.find_suspect(
-        found.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
+        diagnostics.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
     assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
 
 
 async def test_injection_requires_permission_and_a_running_rank(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await started(hub, agent)
-    refused = hurt(agent, Chaos.KILL)
+    await start_ranks(hub, agent)
+    refused = inject_fault(agent, Chaos.KILL)
     assert (refused.returncode, refused.stderr) == (
         1,
         "fault injection is disabled in this pod, which was created without the chart value chaos.allowed\n",
     )
     other = new_agent(incarnation=1, command=rank_command("sleep"), chaos=True)
     assert (
-        hurt(other, Chaos.KILL).stderr == "cannot inject a fault into rank 0: no attempt has been started in this pod\n"
+        inject_fault(other, Chaos.KILL).stderr
+        == "cannot inject a fault into rank 0: no attempt has been started in this pod\n"
     )
     assert len(agent.ranks()) == 1
 
 
 async def test_exec_started_rank_supports_only_signal_faults(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=("sleep", "60"), chaos=True)
-    await started(hub, agent)
-    assert hurt(agent, Chaos.LOOP).stderr == (
+    await start_ranks(hub, agent)
+    assert inject_fault(agent, Chaos.LOOP).stderr == (
         "cannot inject a fault into rank 0: loop needs a rank that the agent forks; only kill, segfault, stop work with any rank\n"
     )
     (pid,) = agent.ranks()
-    assert hurt(agent, Chaos.KILL).stdout == f"process {pid}\n"
-    assert [rank.exit_code for rank in (await ended(hub, 1)).ranks] == [-9]
-    assert hurt(agent, Chaos.KILL).stderr == "cannot inject a fault into rank 0: it is not running in this pod\n"
+    assert inject_fault(agent, Chaos.KILL).stdout == f"process {pid}\n"
+    assert [rank.exit_code for rank in (await wait_for_exit(hub, 1)).ranks] == [-9]
+    assert (
+        inject_fault(agent, Chaos.KILL).stderr == "cannot inject a fault into rank 0: it is not running in this pod\n"
+    )

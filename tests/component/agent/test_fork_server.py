@@ -9,7 +9,7 @@ import pytest
 
 from ciuic_api.wire.messages import AgentState
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import exited, released, started
+from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
 from tests.support.fakes.hub import Hub
 from tests.support.processes.agents import name_of, rank_command
 from tests.support.waiting import eventually
@@ -23,38 +23,38 @@ def prefork() -> bool:
 @pytest.fixture
 def package(tmp_path: Path) -> Path:
     """Create a directory with a stub of the preloadable package `accelerate`."""
-    folder = tmp_path / "packages"
-    (folder / "accelerate").mkdir(parents=True)
-    return folder
+    directory = tmp_path / "packages"
+    (directory / "accelerate").mkdir(parents=True)
+    return directory
 
 
-def path_with(folder: Path) -> dict[str, str]:
-    return {"PYTHONPATH": os.pathsep.join([str(folder), os.environ["PYTHONPATH"]])}
+def prepend_python_path(directory: Path) -> dict[str, str]:
+    return {"PYTHONPATH": os.pathsep.join([str(directory), os.environ["PYTHONPATH"]])}
 
 
 async def test_forked_ranks_draw_different_random_numbers(hub: Hub, new_agent: NewAgent, tmp_path: Path) -> None:
     drawn = []
     for attempt in (1, 2):
-        seen = tmp_path / "seen.json"
+        output_file = tmp_path / "seen.json"
         if attempt == 1:
-            agent = new_agent(command=rank_command("environment", seen))
-        await started(hub, agent, attempt)
-        await eventually("the rank writes its environment", seen.exists)
-        drawn.append(json.loads(seen.read_text())["drawn"])
-        seen.unlink()
+            agent = new_agent(command=rank_command("environment", output_file))
+        await start_ranks(hub, agent, attempt)
+        await eventually("the rank writes its environment", output_file.exists)
+        drawn.append(json.loads(output_file.read_text())["drawn"])
+        output_file.unlink()
     assert drawn[0][0] != drawn[1][0]
     assert drawn[0][1] != drawn[1][1]
 
 
 async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: Hub, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     ranks, server = agent.ranks(), agent.fork_server()
     os.kill(server, signal.SIGKILL)
     await eventually("the agent detects the exit", lambda: "stopped using the fork server" in agent.log)
     assert agent.ranks() == ranks
     assert hub.reports[0][-1].state is AgentState.RUNNING
-    await started(hub, agent, attempt=2)
+    await start_ranks(hub, agent, attempt=2)
     assert agent.fork_server() != server
     assert [name_of(pid) for pid in agent.ranks()] == ["rank-00000"]
 
@@ -62,9 +62,9 @@ async def test_dead_fork_server_is_replaced_without_affecting_ranks(hub: Hub, ne
 async def test_unresponsive_fork_server_falls_back_to_exec(hub: Hub, new_agent: NewAgent) -> None:
     """A delayed fork must not start a duplicate rank."""
     agent = new_agent(command=rank_command("sleep"))
-    await started(hub, agent)
+    await start_ranks(hub, agent)
     os.kill(agent.fork_server(), signal.SIGSTOP)
-    await started(hub, agent, attempt=2)
+    await start_ranks(hub, agent, attempt=2)
     await agent.says("rank 0 is started by exec: the fork server did not respond")
     assert len(agent.ranks()) == 1
     assert name_of(agent.ranks()[0]).startswith("python")
@@ -90,8 +90,8 @@ async def test_fork_unsafe_import_falls_back_to_exec(
     (package / "accelerate" / "__init__.py").write_text(imported)
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('runs', flush=True)\nsignal.pause()\n")
-    agent = new_agent(command=("python", str(script)), environment=path_with(package))
-    await started(hub, agent)
+    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    await start_ranks(hub, agent)
     await eventually("the rank runs", lambda: "[rank 0] runs" in agent.log)
     await agent.says(f"rank 0 is started by exec: the fork server {obstacle}")
 
@@ -102,9 +102,9 @@ async def test_import_error_is_reported_as_a_rank_failure(
     (package / "accelerate" / "__init__.py").write_text("raise ImportError('no such device')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
-    agent = new_agent(command=("python", str(script)), environment=path_with(package))
-    await released(hub, agent)
-    report = await hub.told(0, "the rank exits", exited)
+    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    await request_start(hub, agent)
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.cause == "ImportError: no such device"
 
@@ -116,8 +116,8 @@ async def test_exit_handlers_can_pickle_script_classes(hub: Hub, new_agent: NewA
         "import atexit, pathlib, pickle\nimport numpy\nclass Config:\n    pass\n"
         f"atexit.register(lambda: pathlib.Path({str(saved)!r}).write_bytes(pickle.dumps(Config())))\n"
     )
-    await released(hub, new_agent(command=("python", str(script))))
-    report = await hub.told(0, "the rank exits", exited)
+    await request_start(hub, new_agent(command=("python", str(script))))
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 0 and b"Config" in saved.read_bytes()
 
 
@@ -133,8 +133,8 @@ async def test_forked_script_supports_symlinks_chdir_and_excepthook(
         "assert pathlib.Path(__file__).exists()\nsys.excepthook = lambda *_: os._exit(7)\nraise ValueError\n"
     )
     (tmp_path / "linked.py").symlink_to(repository / "train.py")
-    await released(hub, new_agent(command=("python", str(tmp_path / "linked.py"))))
-    report = await hub.told(0, "the rank exits", exited)
+    await request_start(hub, new_agent(command=("python", str(tmp_path / "linked.py"))))
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.ranks[0].exit_code == 7, report.failure
 
 
@@ -144,11 +144,11 @@ async def test_a_script_that_was_edited_does_not_get_stale_imports(
     (package / "accelerate" / "__init__.py").write_text("import os\nmode = os.getenv('MODE')\n")
     script = tmp_path / "own.py"
     script.write_text("import accelerate, signal\nprint('mode', accelerate.mode)\nsignal.pause()\n")
-    agent = new_agent(command=("python", str(script)), environment=path_with(package))
-    await started(hub, agent)
+    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    await start_ranks(hub, agent)
     await agent.says("[rank 0] mode None")
     script.write_text("import os\nos.environ['MODE'] = 'edited'\n" + script.read_text())
-    await started(hub, agent, attempt=2)
+    await start_ranks(hub, agent, attempt=2)
     await agent.says("[rank 0] mode edited")
 
 
@@ -156,8 +156,8 @@ async def test_a_traceback_begins_with_the_script(hub: Hub, new_agent: NewAgent,
     script = tmp_path / "own.py"
     script.write_text("import numpy\n\ndef deep():\n    raise KeyError('x')\n\ndeep()\n")
     agent = new_agent(command=("python", str(script), "--flag"))
-    await released(hub, agent)
-    report = await hub.told(0, "the rank exits", exited)
+    await request_start(hub, agent)
+    report = await hub.told(0, "the rank exits", has_exited)
     assert report.failure is not None
     assert report.failure.exit_code == 1
     frames = [line for line in agent.log.splitlines() if "  File " in line]
@@ -174,8 +174,8 @@ async def test_preloaded_objects_are_finalized_at_exit(
     )
     script = tmp_path / "own.py"
     script.write_text("import accelerate\n")
-    agent = new_agent(command=("python", str(script)), environment=path_with(package))
-    await released(hub, agent)
-    await hub.told(0, "the rank exits", exited)
+    agent = new_agent(command=("python", str(script)), environment=prepend_python_path(package))
+    await request_start(hub, agent)
+    await hub.told(0, "the rank exits", has_exited)
     assert "started by exec" not in agent.log
     await agent.says("[rank 0] finalized")

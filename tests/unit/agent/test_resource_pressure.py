@@ -10,12 +10,12 @@ from ciuic_trainer.system.cgroup_memory import MemoryStats
 GIB = 2**30
 
 
-def short(memory: MemoryStats, *volumes: Volume) -> tuple[str, ...]:
+def list_warnings(memory: MemoryStats, *volumes: Volume) -> tuple[str, ...]:
     return tuple(update_warnings({}, compute_headroom(memory, volumes)).values())
 
 
-def volume(path: str, free: float, size: float = 100.0, of_node: bool = False) -> Volume:
-    return Volume(path=path, free_bytes=int(free * GIB), size_bytes=int(size * GIB), is_node_disk=of_node)
+def volume(path: str, free: float, size: float = 100.0, is_node_disk: bool = False) -> Volume:
+    return Volume(path=path, free_bytes=int(free * GIB), size_bytes=int(size * GIB), is_node_disk=is_node_disk)
 
 
 @pytest.mark.parametrize(
@@ -23,18 +23,20 @@ def volume(path: str, free: float, size: float = 100.0, of_node: bool = False) -
     [
         (MemoryStats(limit_bytes=None, used_bytes=900 * GIB),),
         (MemoryStats(limit_bytes=100 * GIB, used_bytes=94 * GIB, stalled=0.05),),
-        (MemoryStats(), volume("/data", 6), volume("/", 13, of_node=True), volume("/archive", 400, 90_000)),
+        (MemoryStats(), volume("/data", 6), volume("/", 13, is_node_disk=True), volume("/archive", 400, 90_000)),
     ],
     ids=["no-limit", "below-threshold", "volumes-with-space"],
 )
 def test_sufficient_resources_raise_no_warning(resources: tuple[MemoryStats, *tuple[Volume, ...]]) -> None:
-    assert short(*resources) == ()
+    assert list_warnings(*resources) == ()
 
 
 def test_warnings_include_the_value_and_a_remedy() -> None:
     memory = MemoryStats(limit_bytes=64 * GIB, used_bytes=62 * GIB, stalled=0.3)
-    found = short(memory, volume("/", 11, of_node=True), volume("/dev/shm", 0.01, 1.0), volume("/out", 4))
-    assert found == (
+    warnings = list_warnings(
+        memory, volume("/", 11, is_node_disk=True), volume("/dev/shm", 0.01, 1.0), volume("/out", 4)
+    )
+    assert warnings == (
         "uses 62.0 GiB of 64.0 GiB of memory and will be killed at the limit; raise limits.memory of the trainer container in"
         " spec.podTemplate",
         "was stalled waiting for memory for 30% of the last minute; raise limits.memory of the trainer container in"
@@ -46,23 +48,24 @@ def test_warnings_include_the_value_and_a_remedy() -> None:
 
 
 def test_low_inodes_raise_a_warning() -> None:
-    def full(free_files: int, files: int, of_node: bool = False) -> tuple[str, ...]:
-        return short(
-            MemoryStats(), replace(volume("/out", 90, of_node=of_node), free_inodes=free_files, total_inodes=files)
+    def full(free_files: int, files: int, is_node_disk: bool = False) -> tuple[str, ...]:
+        return list_warnings(
+            MemoryStats(),
+            replace(volume("/out", 90, is_node_disk=is_node_disk), free_inodes=free_files, total_inodes=files),
         )
 
     assert full(40, 1000) == ("has 40 inodes left in /out; delete unused files",)
-    assert full(100, 1000, of_node=True) == (
+    assert full(100, 1000, is_node_disk=True) == (
         "has 100 inodes left on its node's disk, and the kubelet evicts pods below 5%; delete unused files",
     )
     assert full(60, 1000) == full(0, 0) == full(2 * 10**6, 10**9) == ()
 
 
 def test_warning_keeps_its_text_and_clears_with_hysteresis() -> None:
-    def after(known: dict[str, str], left: float) -> dict[str, str]:
-        return update_warnings(known, [Headroom(resource="/out", free_fraction=left, message=f"{left:.0%} left")])
+    def update(previous: dict[str, str], left: float) -> dict[str, str]:
+        return update_warnings(previous, [Headroom(resource="/out", free_fraction=left, message=f"{left:.0%} left")])
 
-    first = after({}, 0.04)
+    first = update({}, 0.04)
     assert first == {"/out": "4% left"}
-    assert after(first, 0.02) == after(first, 0.09) == first
-    assert after({}, 0.09) == after(first, 0.11) == {}
+    assert update(first, 0.02) == update(first, 0.09) == first
+    assert update({}, 0.09) == update(first, 0.11) == {}

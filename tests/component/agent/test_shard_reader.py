@@ -36,13 +36,13 @@ def test_corruption_in_transit_is_retried(
     run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
-    original, asked = Store._read_range, 0
+    original, requests = Store._read_range, 0
 
-    def damaged_once(self: Store, key: str, part: range, wanted: Callable[[], bool]) -> bytes:
-        nonlocal asked
-        asked += 1
-        data = original(self, key, part, wanted)
-        return b"\0" + data[1:] if asked == 1 else data
+    def damaged_once(self: Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+        nonlocal requests
+        requests += 1
+        data = original(self, key, part, is_needed)
+        return b"\0" + data[1:] if requests == 1 else data
 
     monkeypatch.setattr(Store, "_read_range", damaged_once)
     assert read(run, checkpoint, 1) == content(checkpoint, 1)
@@ -77,22 +77,22 @@ def large(run: CheckpointRepository) -> CheckpointId:
 def test_resharding_reads_only_the_needed_ranges(
     s3: Gateway, run: CheckpointRepository, large: CheckpointId, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[int] = []
+    requests: list[int] = []
     original = Store._read_range
 
-    def counted(self: Store, key: str, part: range, wanted: Callable[[], bool]) -> bytes:
-        asked.append(len(part))
-        return original(self, key, part, wanted)
+    def counted(self: Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+        requests.append(len(part))
+        return original(self, key, part, is_needed)
 
     monkeypatch.setattr(Store, "_read_range", counted)
     for rank in range(world_size):
-        asked.clear()
-        ours = parse_shard(memoryview(read(new_run(s3, world_size=world_size), large, rank)))
-        wanted = parse_shard(memoryview(shard(large, rank, world_size, LARGE)))
-        assert ours.identity == wanted.identity
+        requests.clear()
+        actual = parse_shard(memoryview(read(new_run(s3, world_size=world_size), large, rank)))
+        expected = parse_shard(memoryview(shard(large, rank, world_size, LARGE)))
+        assert actual.identity == expected.identity
         for name in ("parameters.1", "exp_avg.1", "exp_avg_sq.1"):
-            assert ours.data(name) == wanted.data(name) or rank == world_size - 1 == 2  # the last one has padding
-        assert sum(asked) <= sum(spec.size_bytes for spec in ours.specs.values()) + 4 * BLOCK_BYTES
+            assert actual.data(name) == expected.data(name) or rank == world_size - 1 == 2  # the last one has padding
+        assert sum(requests) <= sum(spec.size_bytes for spec in actual.specs.values()) + 4 * BLOCK_BYTES
 
 
 def test_resharding_detects_corruption(s3: Gateway, large: CheckpointId) -> None:

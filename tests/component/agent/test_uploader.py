@@ -47,8 +47,10 @@ def run(s3: Gateway, monkeypatch: pytest.MonkeyPatch) -> Iterator[CheckpointRepo
     yield CheckpointRepository(Store(s3.config()), "runs/team/tiny", world_size=WORLD, compatibility_key="contract")
 
 
-def slot_0(run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic) -> Uploader:
-    made = Uploader(
+def start_uploader(
+    run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic
+) -> Uploader:
+    worker = Uploader(
         repository=run,
         world_size=WORLD,
         claim=lambda: True,
@@ -57,19 +59,19 @@ def slot_0(run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], floa
         deletion_seconds=3600.0,
         clock=clock,
     )
-    made.start()
-    made.set_context(UploadContext(attempt=1, slot=0, lineage=(attempt_link(1),), tiers={0: tier}))
-    return made
+    worker.start()
+    worker.set_context(UploadContext(attempt=1, slot=0, lineage=(attempt_link(1),), tiers={0: tier}))
+    return worker
 
 
-def filled(folder: Path, data: bytes = DATA) -> MemoryTier:
-    tier = MemoryTier(folder / "rank-0", 0, WORLD)
+def make_filled_tier(directory: Path, data: bytes = DATA) -> MemoryTier:
+    tier = MemoryTier(directory / "rank-0", 0, WORLD)
     tier.prepare(len(data), 1)
     assert tier.write(CHECKPOINT, persist=True, chunks=[memoryview(data)], size_bytes=len(data))
     return tier
 
 
-def put_other(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
+def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
     """Upload the shard of slot 1."""
     payload = memoryview(DATA)
     record = ShardRecord(
@@ -79,47 +81,47 @@ def put_other(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) 
 
 
 def uploaded(tier: MemoryTier) -> Callable[[], bool]:
-    return lambda: all(held.upload_finished for held in tier.list_snapshots())
+    return lambda: all(snapshot.upload_finished for snapshot in tier.list_snapshots())
 
 
 async def test_upload_retries_back_off(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pauses: list[float] = []
+    delays: list[float] = []
 
     def wait(_: Uploader, seconds: float) -> None:
         if seconds != uploader.IDLE_SECONDS:  # the uploader idles until it has a context
-            pauses.append(seconds)
+            delays.append(seconds)
         time.sleep(0.01)
 
     monkeypatch.setattr(Uploader, "_wait", wait)
     monkeypatch.setattr("ciuic_trainer.storage.s3.PART_BACKOFF_SECONDS", (0.0, 0.0))  # disables the per-part backoff
     s3.stop()
-    slot_0(run, filled(tmp_path))
-    tries = await eventually("9 tries", lambda: pauses[8:] and pauses[:9])
+    start_uploader(run, make_filled_tier(tmp_path))
+    tries = await eventually("9 tries", lambda: delays[8:] and delays[:9])
     s3.start()
     longest = uploader.BACKOFF_SECONDS[1]
     assert tries[0] <= 1.0 and longest / 2 <= tries[-1] <= longest
-    assert all(one <= other for one, other in itertools.pairwise(tries[:4]))
+    assert all(entry <= other for entry, other in itertools.pairwise(tries[:4]))
 
 
 def test_part_retries_back_off_and_are_limited() -> None:
-    pauses = [pause for attempts in range(1, PART_ATTEMPTS) if (pause := compute_backoff_seconds(attempts)) is not None]
+    delays = [delay for attempts in range(1, PART_ATTEMPTS) if (delay := compute_backoff_seconds(attempts)) is not None]
     longest = PART_BACKOFF_SECONDS[1]
-    assert compute_backoff_seconds(PART_ATTEMPTS) is None and len(pauses) == PART_ATTEMPTS - 1
-    assert pauses[0] <= PART_BACKOFF_SECONDS[0] and longest / 2 <= pauses[-1] <= longest
+    assert compute_backoff_seconds(PART_ATTEMPTS) is None and len(delays) == PART_ATTEMPTS - 1
+    assert delays[0] <= PART_BACKOFF_SECONDS[0] and longest / 2 <= delays[-1] <= longest
 
 
-def looks_of(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
+def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
     """Return a list that records every try to commit a checkpoint."""
-    commit, looks = run.commit, list[CheckpointId]()
+    commit, commits = run.commit, list[CheckpointId]()
 
-    def look(checkpoint: CheckpointId, lineage: tuple[Attempt, ...]) -> list[int]:
-        looks.append(checkpoint)
+    def recording_commit(checkpoint: CheckpointId, lineage: tuple[Attempt, ...]) -> list[int]:
+        commits.append(checkpoint)
         return commit(checkpoint, lineage)
 
-    monkeypatch.setattr(run, "commit", look)
-    return looks
+    monkeypatch.setattr(run, "commit", recording_commit)
+    return commits
 
 
 async def test_outage_does_not_count_toward_the_shard_timeout(
@@ -131,21 +133,21 @@ async def test_outage_does_not_count_toward_the_shard_timeout(
 ) -> None:
     """Otherwise an outage could cost a job its final checkpoint."""
     monkeypatch.setattr(uploader, "BACKOFF_SECONDS", (0.05, 0.1))
-    looks = looks_of(run, monkeypatch)
-    tier, now = filled(tmp_path), [0.0]
-    mine = slot_0(run, tier, lambda: now[0])
+    commits = record_commits(run, monkeypatch)
+    tier, now = make_filled_tier(tmp_path), [0.0]
+    worker = start_uploader(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
     await eventually("the outage", lambda: "upload failed and will be retried" in " ".join(caplog.messages))
     now[0] = 2 * uploader.SHARD_TIMEOUT_SECONDS
-    assert mine.get_state().failing_seconds == now[0]
+    assert worker.get_state().failing_seconds == now[0]
     s3.start()
-    await eventually("uploads recover", lambda: mine.get_state().failing_seconds == 0.0)
-    before = len(looks)
-    await eventually("a commit finds the other shard missing", lambda: len(looks) > before + 1)
-    put_other(run)
-    await eventually("the manifest", mine.is_done)
-    assert mine.get_state().committed == CHECKPOINT, caplog.messages
+    await eventually("uploads recover", lambda: worker.get_state().failing_seconds == 0.0)
+    before = len(commits)
+    await eventually("a commit finds the other shard missing", lambda: len(commits) > before + 1)
+    upload_other_shard(run)
+    await eventually("the manifest", worker.is_done)
+    assert worker.get_state().committed == CHECKPOINT, caplog.messages
 
 
 async def test_commit_is_abandoned_after_the_shard_timeout(
@@ -156,9 +158,9 @@ async def test_commit_is_abandoned_after_the_shard_timeout(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.5)
-    mine = slot_0(run, filled(tmp_path))
-    await eventually("the commit is abandoned", mine.is_done)
-    assert "timed out waiting for the shards" in " ".join(caplog.messages) and mine.get_state().committed is None
+    worker = start_uploader(run, make_filled_tier(tmp_path))
+    await eventually("the commit is abandoned", worker.is_done)
+    assert "timed out waiting for the shards" in " ".join(caplog.messages) and worker.get_state().committed is None
 
 
 async def test_slow_uploads_extend_the_shard_timeout(
@@ -168,56 +170,56 @@ async def test_slow_uploads_extend_the_shard_timeout(
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.0)
     put, now = run.put_shard, [0.0]
 
-    def slowly(record: ShardRecord, body: MemoryReader) -> None:
+    def slow_put(record: ShardRecord, body: MemoryReader) -> None:
         put(record, body)
         now[0] += 1.0
 
-    monkeypatch.setattr(run, "put_shard", slowly)
-    looks = looks_of(run, monkeypatch)
-    tier = filled(tmp_path)
-    mine = slot_0(run, tier, lambda: now[0])
+    monkeypatch.setattr(run, "put_shard", slow_put)
+    commits = record_commits(run, monkeypatch)
+    tier = make_filled_tier(tmp_path)
+    worker = start_uploader(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     now[0] += 1.0
-    before = len(looks)
-    await eventually("the commit is retried", lambda: len(looks) > before + 1)
-    put_other(run)
-    await eventually("the manifest", mine.is_done)
-    assert mine.get_state().committed == CHECKPOINT
+    before = len(commits)
+    await eventually("the commit is retried", lambda: len(commits) > before + 1)
+    upload_other_shard(run)
+    await eventually("the manifest", worker.is_done)
+    assert worker.get_state().committed == CHECKPOINT
 
 
 async def test_restarted_agent_commits_previously_uploaded_shards(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    tier = filled(tmp_path)
-    slot_0(run, tier)
+    tier = make_filled_tier(tmp_path)
+    start_uploader(run, tier)
     await eventually("the upload of slot 0", uploaded(tier))
-    again = slot_0(run, tier)
-    assert not again.is_done(), "the manifest is not there yet"
-    put_other(run)
-    await eventually("the manifest", again.is_done)
-    assert again.get_state().committed == CHECKPOINT
+    restarted = start_uploader(run, tier)
+    assert not restarted.is_done(), "the manifest is not there yet"
+    upload_other_shard(run)
+    await eventually("the manifest", restarted.is_done)
+    assert restarted.get_state().committed == CHECKPOINT
     assert "manifests/20.a1.json" in s3.objects()
 
 
 async def test_all_complete_checkpoints_are_committed(s3: Gateway, run: CheckpointRepository, tmp_path: Path) -> None:
     """The newer checkpoint is uploaded first, but the older one may have the best evaluation loss."""
-    tier, newer = filled(tmp_path), CheckpointId(30, 1)
+    tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
-        put_other(run, checkpoint)
-    await eventually("both manifests", slot_0(run, tier).is_done)
+        upload_other_shard(run, checkpoint)
+    await eventually("both manifests", start_uploader(run, tier).is_done)
     assert {"manifests/20.a1.json", "manifests/30.a1.json"} <= {*s3.objects()}
 
 
 async def test_corrupt_shard_record_does_not_block_other_commits(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    tier, newer = filled(tmp_path), CheckpointId(30, 1)
+    tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
-        put_other(run, checkpoint)
+        upload_other_shard(run, checkpoint)
     (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00001.json").write_text("{")
-    await eventually("the newer commit", slot_0(run, tier).is_done)
+    await eventually("the newer commit", start_uploader(run, tier).is_done)
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
 
@@ -226,14 +228,14 @@ async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
 ) -> None:
     """During an outage, two pending uploads would leave no buffer for a third snapshot."""
     s3.stop()
-    tier = filled(tmp_path)
+    tier = make_filled_tier(tmp_path)
     newer = CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-    mine = slot_0(run, tier)
-    assert {held.checkpoint for held in tier.list_snapshots() if held.pending} == {CHECKPOINT, newer}
+    worker = start_uploader(run, tier)
+    assert {snapshot.checkpoint for snapshot in tier.list_snapshots() if snapshot.pending} == {CHECKPOINT, newer}
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=newer))
-    mine.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
-    assert [held.checkpoint for held in tier.list_snapshots() if held.pending] == [newer]
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    assert [snapshot.checkpoint for snapshot in tier.list_snapshots() if snapshot.pending] == [newer]
     s3.start()
 
 
@@ -242,17 +244,17 @@ async def test_only_a_confirmed_attempt_deletes(
     confirmed_seconds_ago: float, stays: bool, s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An attempt without a recent directive may have been superseded."""
-    tier, lineage = filled(tmp_path), (attempt_link(1),)
-    mine = slot_0(run, tier)
-    orders = UploadContext(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
-    mine.set_context(replace(orders, confirmed_at=time.monotonic() - confirmed_seconds_ago))
-    put_other(run)
-    await eventually("the first commit", mine.is_done)
+    tier, lineage = make_filled_tier(tmp_path), (attempt_link(1),)
+    worker = start_uploader(run, tier)
+    context = UploadContext(attempt=1, lineage=lineage, tiers={0: tier}, keep=RetentionPolicy(last=2))
+    worker.set_context(replace(context, confirmed_at=time.monotonic() - confirmed_seconds_ago))
+    upload_other_shard(run)
+    await eventually("the first commit", worker.is_done)
     for step in (30, 40, 50):  # step 40 expires step 20, which is deleted before step 50 is uploaded
         assert tier.write(CheckpointId(step, 1), persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-        put_other(run, CheckpointId(step, 1))
-        mine.wake()
-        await eventually("the next commit", mine.is_done)
+        upload_other_shard(run, CheckpointId(step, 1))
+        worker.wake()
+        await eventually("the next commit", worker.is_done)
     assert ("manifests/20.a1.json" in s3.objects()) == stays
 
 
@@ -260,25 +262,25 @@ async def test_uploads_have_priority_over_deletions(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Lowering `keep` can expire hundreds of checkpoints, each with one shard per rank."""
-    tier, delete = filled(tmp_path), Store.delete
-    link, next_one = attempt_link(1), CheckpointId(30, 1)
+    tier, delete = make_filled_tier(tmp_path), Store.delete
+    link, newer = attempt_link(1), CheckpointId(30, 1)
     for step in (1, 2, 3, 4):
         save(run, step, link)
 
-    def meanwhile(self: Store, key: str) -> None:
-        if next_one not in {held.checkpoint for held in tier.list_snapshots()}:
-            assert tier.write(next_one, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-            put_other(run, next_one)
+    def delete_and_snapshot(self: Store, key: str) -> None:
+        if newer not in {snapshot.checkpoint for snapshot in tier.list_snapshots()}:
+            assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
+            upload_other_shard(run, newer)
         delete(self, key)
 
-    monkeypatch.setattr(Store, "delete", meanwhile)
-    mine = slot_0(run, tier)
-    orders = UploadContext(
+    monkeypatch.setattr(Store, "delete", delete_and_snapshot)
+    worker = start_uploader(run, tier)
+    context = UploadContext(
         attempt=1, lineage=(link,), tiers={0: tier}, keep=RetentionPolicy(last=2), confirmed_at=time.monotonic()
     )
-    mine.set_context(orders)
-    put_other(run)
-    await eventually("the expired checkpoints are deleted", lambda: run.list_checkpoints() == [CHECKPOINT, next_one])
+    worker.set_context(context)
+    upload_other_shard(run)
+    await eventually("the expired checkpoints are deleted", lambda: run.list_checkpoints() == [CHECKPOINT, newer])
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
@@ -286,17 +288,17 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     s3: Gateway, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An upload holds only the parts in flight, plus some overhead."""
-    at_once_bytes = MAX_CONCURRENT_PARTS * PART_BYTES
-    tier = filled(tmp_path, bytes(2 * at_once_bytes))
+    in_flight_bytes = MAX_CONCURRENT_PARTS * PART_BYTES
+    tier = make_filled_tier(tmp_path, bytes(2 * in_flight_bytes))
     tracemalloc.start()
     try:
-        slot_0(run, tier)
+        start_uploader(run, tier)
         await eventually("the upload of slot 0", uploaded(tier))
-        _, most_bytes = tracemalloc.get_traced_memory()
+        _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00000").stat().st_size == 2 * at_once_bytes
-    assert PART_BYTES < most_bytes < 1.5 * at_once_bytes
+    assert (s3.bucket_path / "runs/team/tiny/steps/20.a1/rank-00000").stat().st_size == 2 * in_flight_bytes
+    assert PART_BYTES < peak_bytes < 1.5 * in_flight_bytes
     shutil.rmtree(tmp_path)  # pytest would keep it
 
 
@@ -306,33 +308,33 @@ async def test_memory_only_snapshot_is_uploaded_on_request(
     tier = MemoryTier(tmp_path / "rank-0", 0, WORLD)
     tier.prepare(len(DATA), 1)
     assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-    mine = slot_0(run, tier)
-    assert mine.is_done() and not tier.upload_pending()
-    mine.request_upload(CheckpointId(10, 1))
-    mine.request_upload(CHECKPOINT)
-    assert not mine.is_done()
-    put_other(run)
-    await eventually("the manifest", mine.is_done)
-    assert mine.get_state().committed == CHECKPOINT and [held.upload_finished for held in tier.list_snapshots()] == [
-        True
-    ]
-    mine.request_upload(CHECKPOINT)
-    assert mine.is_done() and sum("is terminating" in one for one in caplog.messages) == 1
+    worker = start_uploader(run, tier)
+    assert worker.is_done() and not tier.upload_pending()
+    worker.request_upload(CheckpointId(10, 1))
+    worker.request_upload(CHECKPOINT)
+    assert not worker.is_done()
+    upload_other_shard(run)
+    await eventually("the manifest", worker.is_done)
+    assert worker.get_state().committed == CHECKPOINT and [
+        snapshot.upload_finished for snapshot in tier.list_snapshots()
+    ] == [True]
+    worker.request_upload(CHECKPOINT)
+    assert worker.is_done() and sum("is terminating" in entry for entry in caplog.messages) == 1
     newer = CheckpointId(30, 1)
     assert all(tier.write(newer, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA)) for _ in range(3))
     assert not tier.upload_pending(), "a reused buffer does not inherit the upload request"
 
 
-WENT_BACK = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Skip(first=1, end=9),))
+ROLLBACK_ATTEMPT = Attempt(attempt=2, parent=1, restored=CheckpointId(10, 1), skips=(Skip(first=1, end=9),))
 
 
 async def test_rollback_is_recorded_before_the_first_commit(run: CheckpointRepository, tmp_path: Path) -> None:
     """Otherwise a recreated job would resume from a checkpoint that was rolled back."""
-    mine = slot_0(run, filled(tmp_path))
-    put_other(run)
-    await eventually("the manifest", mine.is_done)
-    mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
-    await eventually("the rollback is recorded", lambda: run.list_attempts() == [attempt_link(1), WENT_BACK])
+    worker = start_uploader(run, make_filled_tier(tmp_path))
+    upload_other_shard(run)
+    await eventually("the manifest", worker.is_done)
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT)))
+    await eventually("the rollback is recorded", lambda: run.list_attempts() == [attempt_link(1), ROLLBACK_ATTEMPT])
 
 
 async def test_rollback_is_not_recorded_without_checkpoints(
@@ -342,13 +344,13 @@ async def test_rollback_is_not_recorded_without_checkpoints(
     passes: list[bool] = []
     upload_next = Uploader._upload_next
 
-    def counted(mine: Uploader) -> bool:
+    def counted(worker: Uploader) -> bool:
         passes.append(True)
-        return upload_next(mine)
+        return upload_next(worker)
 
     monkeypatch.setattr(Uploader, "_upload_next", counted)
-    mine = slot_0(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
-    mine.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), WENT_BACK)))
+    worker = start_uploader(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT)))
     seen = len(passes)
     await eventually("a full iteration of the uploader", lambda: len(passes) > seen + 1)
     assert run.list_attempts() == []
@@ -358,19 +360,19 @@ async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it would remain the newest snapshot, and no other would be offered to the peer."""
-    begun, ends = threading.Event(), threading.Event()
+    started, unblocked = threading.Event(), threading.Event()
 
     def fails(*_: object) -> None:
-        begun.set()
-        ends.wait()
+        started.set()
+        unblocked.wait()
         raise StoreUnreachableError("no answer")
 
     monkeypatch.setattr(run, "put_shard", fails)
-    tier = filled(tmp_path)
-    mine = slot_0(run, tier)
-    await eventually("the upload starts", begun.is_set)
+    tier = make_filled_tier(tmp_path)
+    worker = start_uploader(run, tier)
+    await eventually("the upload starts", started.is_set)
     lineage = (attempt_link(1), attempt_link(2, parent=1, restored=CheckpointId(10, 1)))
-    mine.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
+    worker.set_context(UploadContext(attempt=2, slot=0, lineage=lineage, tiers={0: tier}))
     assert not tier.discard(CHECKPOINT), "the upload pins the snapshot"
-    ends.set()
+    unblocked.set()
     await eventually("the snapshot is discarded", lambda: tier.list_snapshots() == [])

@@ -1,0 +1,106 @@
+"""Tests of GPU monitoring against a fake NVML library with the real C interface."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from ciuic_api.wire.messages import GpuFault, Report
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_ranks import quiesce, start_ranks
+from tests.support import FAKES, c_library
+from tests.support.fakes.hub import Hub
+from tests.support.processes.agents import rank_command
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def driver(tmp_path: Path) -> Path:
+    """Build the fake NVML library and return its directory."""
+    install_driver(tmp_path)
+    return tmp_path
+
+
+def install_driver(directory: Path) -> None:
+    c_library.build(FAKES / "nvml_recording.c", directory / "libnvidia-ml.so.1")
+
+
+def set_driver_state(driver: Path, *lines: str) -> dict[str, str]:
+    """Set the fake driver's state, one line per GPU, and return the environment that loads the driver."""
+    recording = driver / "recording"
+    c_library.answers(recording, "\n".join(lines))
+    return {"LD_LIBRARY_PATH": str(driver), "NVML_RECORDING": str(recording)}
+
+
+async def wait_for_faults(hub: Hub, *faults: GpuFault) -> Report:
+    return await hub.told(0, f"{faults}", lambda report: report.gpu_faults == faults)
+
+
+async def test_driver_faults_are_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+    new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
+    await wait_for_faults(hub)
+    set_driver_state(driver, "0 0", "1 95")
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+    set_driver_state(driver, "lost 0", "1 0")
+    await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
+
+
+async def test_hung_driver_is_reported_until_it_responds(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+    new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "1 95"))
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+    set_driver_state(driver, "hangs 0", "1 0")
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1), GpuFault(gpu=0, unresponsive=True))
+    set_driver_state(driver, "0 0", "1 0")
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95, recovery=1))
+
+
+async def test_unavailable_gpu_is_reported_lost_and_others_are_monitored(
+    hub: Hub, new_agent: NewAgent, driver: Path
+) -> None:
+    new_agent(accelerator="nvidia", environment=set_driver_state(driver, "absent 0", "1 0"))
+    await wait_for_faults(hub, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, recovery=1))
+
+
+async def test_every_xid_is_reported(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+    new_agent(accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0"))
+    await wait_for_faults(hub)
+    set_driver_state(driver, "0 0", "fails 95")
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95))
+    set_driver_state(driver, "0 0", "0 31")
+    await wait_for_faults(hub, GpuFault(gpu=1, xid=95), GpuFault(gpu=1, xid=31))
+    set_driver_state(driver, "0 0", "hangs 119")
+    faults = tuple(GpuFault(gpu=1, xid=xid) for xid in (95, 31, 119))
+    await hub.told(0, f"{faults}", lambda report: report.gpu_faults[: len(faults)] == faults)  # a hang may follow
+
+
+async def test_new_attempt_clears_xids_but_keeps_recovery_actions(hub: Hub, new_agent: NewAgent, driver: Path) -> None:
+    agent = new_agent(
+        command=rank_command("sleep"), accelerator="nvidia", environment=set_driver_state(driver, "0 0", "0 0")
+    )
+    await start_ranks(hub, agent)
+    set_driver_state(driver, "1 95", "0 31")
+    await wait_for_faults(hub, GpuFault(gpu=0, xid=95, recovery=1), GpuFault(gpu=1, xid=31))
+    ready = await quiesce(hub, agent, attempt=2)
+    assert ready.gpu_faults == (GpuFault(gpu=0, recovery=1),)
+
+
+async def test_gpu_state_is_included_in_failure_diagnostics(
+    hub: Hub, new_agent: NewAgent, driver: Path, tmp_path: Path
+) -> None:
+    trigger = tmp_path / "crash"
+    agent = new_agent(
+        command=rank_command("crash-on", trigger, "CUDA error"),
+        accelerator="nvidia",
+        environment=set_driver_state(driver, "0 0"),
+    )
+    await start_ranks(hub, agent)
+    set_driver_state(driver, "1 95")
+    await wait_for_faults(hub, GpuFault(gpu=0, xid=95, recovery=1))
+    trigger.touch()
+    file = agent.scratch / "evidence" / "a1-0.json"
+    await eventually("the file is written", file.exists)
+    diagnostics = json.loads(file.read_text())
+    assert diagnostics["gpus"][0] == {"gpu": 0, "xid": 95, "recovery": 1, "unresponsive": False}
+    assert diagnostics["gpu_use"] == [
+        {"used_bytes": 3 << 30, "total_bytes": 80 << 30, "busy_percent": 97, "uncorrected_errors": 2}
+    ]
