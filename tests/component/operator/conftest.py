@@ -22,8 +22,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     """Start one real API server without controllers for all tests. Each test uses its own namespace."""
-    with api_server.running(tmp_path_factory.mktemp("api")) as found:
-        yield found
+    with api_server.running(tmp_path_factory.mktemp("api")) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")
@@ -34,15 +34,15 @@ def account(api: ApiServer) -> Path:
 
 @pytest.fixture
 def operator(account: Path, tmp_path: Path) -> Iterator[OperatorProcess]:
-    with operator_process.operator_process(account, tmp_path / "operator") as made:
-        yield made
+    with operator_process.operator_process(account, tmp_path / "operator") as instance:
+        yield instance
 
 
 @pytest.fixture
 def job(api: ApiServer) -> Iterator[LiveJob]:
     """Prepare a two-pod custom script job in a new namespace, without applying it."""
-    made = LiveJob(api, f"test-{uuid.uuid4().hex[:8]}")
-    api.kubectl("create", "namespace", made.namespace)
-    api.kubectl("create", "serviceaccount", "default", "-n", made.namespace)
-    yield made
-    api.kubectl("delete", "dsj,pods", "--all", "-n", made.namespace, "--grace-period=0", "--force")
+    instance = LiveJob(api, f"test-{uuid.uuid4().hex[:8]}")
+    api.kubectl("create", "namespace", instance.namespace)
+    api.kubectl("create", "serviceaccount", "default", "-n", instance.namespace)
+    yield instance
+    api.kubectl("delete", "dsj,pods", "--all", "-n", instance.namespace, "--grace-period=0", "--force")

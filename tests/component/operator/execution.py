@@ -41,8 +41,8 @@ class Cluster:
     events: list[dict[str, Any]] = field(default_factory=list)
     published: dict[str, Mapping[str, Directive]] = field(default_factory=dict)
     jobs: JobCache = field(default_factory=JobCache)
-    obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
-    shown: list[Job] = field(default_factory=list)
+    creation_errors: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
+    persisted: list[Job] = field(default_factory=list)
     """These jobs were passed to the alert dispatcher."""
     metrics: Metrics = field(default_factory=Metrics)
 
@@ -53,20 +53,20 @@ class Cluster:
         self.sender = EventRecorder(self.create_event, lambda: NOW, lambda: self.now)
 
     def execute(self) -> Executor:
-        made = Executor(
+        executor = Executor(
             kube=self,
             jobs=self.jobs,
             pods=self.pods,
             render=self.render,
             publish=self.publish,
-            creation_errors=self.obstacles,
+            creation_errors=self.creation_errors,
             events=self.sender,
             metrics=self.metrics,
-            persisted=self.shown.append,
+            persisted=self.persisted.append,
             clock=lambda: self.now,
         )
         self.now += 100  # the process has been running for a while
-        return made
+        return executor
 
     def _do(self, what: str, call: str) -> None:
         if call in self.failing:
@@ -138,7 +138,7 @@ class Cluster:
         assert parsed is not None
         return parsed.version
 
-    async def carry_out(self, plan: Plan, execute: Executor | None = None, world: World | None = None) -> float:
+    async def apply_plan(self, plan: Plan, execute: Executor | None = None, world: World | None = None) -> float:
         sending = asyncio.create_task(self.sender.run())
         try:
             return await (execute or self.execute())(world or self.world, self.version, plan)

@@ -66,26 +66,26 @@ def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
 async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
     (tmp_path / "url").write_text(alertmanager)
     receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER)
-    courier = AlertSender(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
+    sender = AlertSender(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
     async with aiohttp.ClientSession() as session:
 
-        async def say(alert: Alert) -> None:
-            courier.put(replace(alert, at=datetime.now(UTC)))
-            await courier.deliver(session, last=True)
+        async def send(alert: Alert) -> None:
+            sender.put(replace(alert, at=datetime.now(UTC)))
+            await sender.deliver(session, last=True)
 
         def newest(kind: str) -> str | None:
-            told = [alert for got in oncall.got for alert in got.body["alerts"]]
-            mine = [alert["status"] for alert in told if alert["labels"]["alertname"] == f"DeepSeekJob{kind}"]
-            return mine[-1] if mine else None
+            alerts = [alert for got in oncall.got for alert in got.body["alerts"]]
+            matching = [alert["status"] for alert in alerts if alert["labels"]["alertname"] == f"DeepSeekJob{kind}"]
+            return matching[-1] if matching else None
 
-        await say(RESTARTING)
+        await send(RESTARTING)
         await eventually("the alert fires", lambda: newest("Restarting") == "firing")
-        await say(replace(RESTARTING, resolved=True))
+        await send(replace(RESTARTING, resolved=True))
         await eventually("the alert is resolved", lambda: newest("Restarting") == "resolved")
-        await say(COMPLETE)
+        await send(COMPLETE)
         await eventually("a job is complete", lambda: newest("Complete") == "firing")
         assert newest("Waiting") is None, "an alert that never fired is not resolved"
-        await say(FAILED)
+        await send(FAILED)
         await eventually("the job has failed", lambda: newest("Failed") == "firing")
-        await say(replace(FAILED, resolved=True))
+        await send(replace(FAILED, resolved=True))
         await eventually("the deletion resolves the alert", lambda: newest("Failed") == "resolved")

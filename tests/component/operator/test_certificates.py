@@ -27,22 +27,22 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 class Secrets:
     """This fake client stores a single Secret."""
 
-    def __init__(self, found: dict[str, Any] | None = None, lose_race: bool = False) -> None:
-        self.found = found
+    def __init__(self, stored: dict[str, Any] | None = None, lose_race: bool = False) -> None:
+        self.stored = stored
         self.lose_race = lose_race
         self.created = 0
 
     async def get_secret(self, namespace: str, name: str) -> dict[str, Any] | None:
-        return self.found
+        return self.stored
 
     async def create_secret(self, namespace: str, body: dict[str, Any]) -> dict[str, Any]:
         self.created += 1
         assert "ownerReferences" not in body["metadata"], "it survives upgrade and uninstall"
         if self.lose_race:
             other = make_authority(NOW)
-            self.found = {"data": {"tls.crt": encoded(other.certificate_pem), "tls.key": encoded(other.key_pem)}}
+            self.stored = {"data": {"tls.crt": encoded(other.certificate_pem), "tls.key": encoded(other.key_pem)}}
             raise AlreadyExists("secrets exists")
-        self.found = body
+        self.stored = body
         return body
 
 
@@ -63,7 +63,7 @@ async def test_ca_is_created_once_and_reused() -> None:
 async def test_concurrently_created_ca_is_reused() -> None:
     secrets = Secrets(lose_race=True)
     taken = await obtain_authority(cast(Kube, secrets), "ns", "ca", NOW)
-    assert secrets.found is not None and encoded(taken.certificate_pem) == secrets.found["data"]["tls.crt"]
+    assert secrets.stored is not None and encoded(taken.certificate_pem) == secrets.stored["data"]["tls.crt"]
 
 
 @pytest.mark.parametrize("data", [None, {}, {"tls.crt": ""}])
@@ -78,8 +78,8 @@ def test_the_server_certificate_is_for_the_host(host: str) -> None:
     pair = issue_server_certificate(authority, host, NOW)
     certificate = x509.load_pem_x509_certificate(pair.certificate_pem)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    found = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
-    assert found == [host]
+    stored = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
+    assert stored == [host]
     issuer = x509.load_pem_x509_certificate(authority.certificate_pem)
     certificate.verify_directly_issued_by(issuer)
     assert certificate.not_valid_after_utc == issuer.not_valid_after_utc

@@ -26,7 +26,7 @@ def job(training: Json, **spec: Any) -> Json:
 
 
 @pytest.mark.parametrize(
-    ("training", "sentence"),
+    ("training", "message"),
     [
         ({"data": {"path": "s3://tokens/web"}}, "cache is required for training.data in S3"),
         ({"data": {"sources": [CODE, WEB]}}, "cache is required for training.data in S3"),
@@ -36,9 +36,9 @@ def job(training: Json, **spec: Any) -> Json:
         ({"rankWeights": [1, 2], "autoRankWeights": True}, "training.rankWeights has no effect with autoRankWeights"),
     ],
 )
-def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, sentence: str) -> None:
+def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
     result = api.run("create", "--dry-run=server", "-f", "-", stdin=job(training))
-    assert result.returncode != 0 and sentence in result.stderr, result.stderr
+    assert result.returncode != 0 and message in result.stderr, result.stderr
 
 
 def test_only_weights_can_change_and_only_while_suspended(api: ApiServer) -> None:
@@ -47,7 +47,7 @@ def test_only_weights_can_change_and_only_while_suspended(api: ApiServer) -> Non
         return api.run("apply", "--dry-run=server", "-f", "-", stdin=body).stderr
 
     first = job({"data": {"sources": [WEB, CODE]}, "rankWeights": [1, 2]}, cache={})
-    assert (made := api.run("apply", "-f", "-", stdin=first)).returncode == 0, made.stderr
+    assert (result := api.run("apply", "-f", "-", stdin=first)).returncode == 0, result.stderr
     assert "training.data may change only while the job is suspended" in changed({**WEB, "weight": 5}, CODE)
     status = ["patch", "dsj", "data-rules", "--subresource=status", "--type=merge", "-p"]
     assert api.run(*status, '{"status": {"state": "Suspended"}}').returncode == 0

@@ -70,7 +70,7 @@ def cluster() -> Cluster:
     return Cluster(tokens={(CLAIM.token, AUDIENCE): "tiny-0-0"}, watched=[record("tiny-0-0")])
 
 
-def gate(cluster: Cluster) -> Authenticator:
+def make_authenticator(cluster: Cluster) -> Authenticator:
     return Authenticator(
         review=cluster.review,
         find_pod=cluster.find,
@@ -82,7 +82,7 @@ def gate(cluster: Cluster) -> Authenticator:
 
 async def refusal(cluster: Cluster, claim: Claim = CLAIM) -> tuple[int, str]:
     with pytest.raises(Refused) as refused:
-        await gate(cluster).admit(claim)
+        await make_authenticator(cluster).admit(claim)
     return refused.value.status, refused.value.code
 
 
@@ -92,7 +92,7 @@ def claim(**fields: str) -> Claim:
 
 
 async def test_a_current_pod_is_admitted(cluster: Cluster) -> None:
-    peer = await gate(cluster).admit(CLAIM)
+    peer = await make_authenticator(cluster).admit(CLAIM)
     assert (peer.pod_uid, peer.job_uid, peer.slot, peer.incarnation) == ("uid-tiny-0-0", "u", 0, 0)
 
 
@@ -122,39 +122,39 @@ async def test_replaced_pod_is_rejected(cluster: Cluster) -> None:
     cluster.watched.append(record("tiny-0-5", incarnation=5))
     assert await refusal(cluster) == (403, "replaced-pod")
     cluster.watched[1] = record("tiny-1-5", slot=1, incarnation=5)
-    assert (await gate(cluster).admit(CLAIM)).incarnation == 0, "another slot's pod replaces nothing here"
+    assert (await make_authenticator(cluster).admit(CLAIM)).incarnation == 0, "another slot's pod replaces nothing here"
 
 
 async def test_connected_pod_is_rejected_once_it_is_replaced(cluster: Cluster) -> None:
-    one = gate(cluster)
-    peer = await one.admit(CLAIM)
-    one.check(peer)
+    authenticator = make_authenticator(cluster)
+    peer = await authenticator.admit(CLAIM)
+    authenticator.check(peer)
     cluster.watched.append(record("tiny-0-5", incarnation=5))
     with pytest.raises(Refused, match="belongs to incarnation 5"):
-        one.check(peer)
+        authenticator.check(peer)
 
 
 async def test_spare_stays_authorized_after_promotion(cluster: Cluster) -> None:
     """The promoted spare gets a higher incarnation than the pod that it replaces."""
     lost = record("tiny-1-5", slot=1, incarnation=5)
     cluster.watched = [record("tiny-0-0", slot=SPARE), record("tiny-spare-4", slot=SPARE, incarnation=4), lost]
-    one = gate(cluster)
-    peer = await one.admit(CLAIM)
-    one.check(peer)
+    authenticator = make_authenticator(cluster)
+    peer = await authenticator.admit(CLAIM)
+    authenticator.check(peer)
     cluster.watched[0] = record("tiny-0-0", slot=1, incarnation=6)
-    one.check(peer)
-    assert (await one.admit(CLAIM)).slot == 1
+    authenticator.check(peer)
+    assert (await authenticator.admit(CLAIM)).slot == 1
     cluster.watched.append(record("tiny-1-7", slot=1, incarnation=7))
     with pytest.raises(Refused, match="slot 1 belongs to incarnation 7"):
-        one.check(peer)
+        authenticator.check(peer)
 
 
 async def test_deleted_pod_is_rejected_despite_a_valid_token(cluster: Cluster) -> None:
     cluster.watched = []
     assert await refusal(cluster) == (403, "gone-pod")
-    namesake = record("tiny-0-0")
-    object.__setattr__(namesake, "uid", "another")
-    cluster.watched = [namesake]
+    recreated = record("tiny-0-0")
+    object.__setattr__(recreated, "uid", "another")
+    cluster.watched = [recreated]
     assert await refusal(cluster) == (403, "gone-pod")
     assert cluster.reviews == 0
 
@@ -183,17 +183,17 @@ async def test_unavailable_api_server_returns_503(cluster: Cluster) -> None:
 
 
 async def test_only_successful_reviews_are_cached(cluster: Cluster) -> None:
-    one = gate(cluster)
-    await one.admit(CLAIM)
+    authenticator = make_authenticator(cluster)
+    await authenticator.admit(CLAIM)
     cluster.now = REVIEW_SECONDS - 1
-    await one.admit(CLAIM)
+    await authenticator.admit(CLAIM)
     assert cluster.reviews == 1
     cluster.now = REVIEW_SECONDS + 1
-    await one.admit(CLAIM)
+    await authenticator.admit(CLAIM)
     assert cluster.reviews == 2
     for _ in range(2):
         with pytest.raises(Refused):
-            await one.admit(claim(token=FORGED))
+            await authenticator.admit(claim(token=FORGED))
     assert cluster.reviews == 4, "a failed review is not cached"
 
 
@@ -203,16 +203,16 @@ async def test_forged_pod_neither_joins_nor_replaces_a_rank(cluster: Cluster, na
     token = pod_token("uid-forged")
     cluster.tokens[token, token_audience(namespace, "tiny", "u")] = "forged"
     assert await refusal(cluster, claim(namespace=namespace, token=token)) == (403, "wrong-job")
-    assert (await gate(cluster).admit(CLAIM)).pod_name == "tiny-0-0"
+    assert (await make_authenticator(cluster).admit(CLAIM)).pod_name == "tiny-0-0"
 
 
 async def test_unknown_job_is_tolerated_only_during_startup(cluster: Cluster) -> None:
     cluster.jobs.clear()
-    one = gate(cluster)
-    peer = await one.admit(CLAIM)
+    authenticator = make_authenticator(cluster)
+    peer = await authenticator.admit(CLAIM)
     cluster.now = JOB_SYNC_SECONDS
     with pytest.raises(Refused, match="does not belong"):
-        one.check(peer)
+        authenticator.check(peer)
 
 
 @pytest.mark.parametrize(
@@ -222,12 +222,12 @@ async def test_unknown_job_is_tolerated_only_during_startup(cluster: Cluster) ->
 )
 async def test_invalid_tokens_are_limited_without_locking_out_agents(cluster: Cluster, attack: Claim) -> None:
     cluster.watched.append(replace(record("hostile"), namespace="hostile"))
-    one = gate(cluster)
-    await asyncio.gather(*(one.admit(attack) for _ in range(500)), return_exceptions=True)
+    authenticator = make_authenticator(cluster)
+    await asyncio.gather(*(authenticator.admit(attack) for _ in range(500)), return_exceptions=True)
     assert cluster.reviews <= FAILURE_BURST + MAX_CONCURRENT_REVIEWS
     with pytest.raises(Refused, match="too many invalid tokens"):
-        await one.admit(attack)
-    assert (await one.admit(CLAIM)).pod_name == "tiny-0-0"
+        await authenticator.admit(attack)
+    assert (await authenticator.admit(CLAIM)).pod_name == "tiny-0-0"
     cluster.now += 60
     with pytest.raises(Refused, match="not valid"):
-        await one.admit(attack)
+        await authenticator.admit(attack)

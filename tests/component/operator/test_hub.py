@@ -39,7 +39,7 @@ class Harness:
     port: int = 0
     authority: certificates.KeyPair = field(default_factory=lambda: certificates.make_authority(datetime.now(UTC)))
     session: aiohttp.ClientSession = field(init=False)
-    hub: AgentServer = field(init=False)
+    agent_server: AgentServer = field(init=False)
 
     async def admit(self, claim: Claim) -> Peer:
         if claim.token not in self.peers:
@@ -68,21 +68,21 @@ class Harness:
 
 @pytest.fixture
 async def harness() -> AsyncIterator[Harness]:
-    made = Harness()
-    made.hub = AgentServer(
-        admit=made.admit,
-        check=made.check,
-        is_leader=lambda: made.holds_lease,
-        on_change=made.changes.append,
-        on_rejection=made.refusals.append,
+    instance = Harness()
+    instance.agent_server = AgentServer(
+        admit=instance.admit,
+        check=instance.check,
+        is_leader=lambda: instance.holds_lease,
+        on_change=instance.changes.append,
+        on_rejection=instance.refusals.append,
     )
-    server = certificates.issue_server_certificate(made.authority, "127.0.0.1", datetime.now(UTC))
-    made.port = await made.hub.start(0, certificates.server_context(server), "127.0.0.1")
-    connector = aiohttp.TCPConnector(ssl=made.trust(made.authority.certificate_pem))
-    made.session = aiohttp.ClientSession(connector=connector)
-    yield made
-    await made.session.close()
-    await made.hub.stop()
+    server = certificates.issue_server_certificate(instance.authority, "127.0.0.1", datetime.now(UTC))
+    instance.port = await instance.agent_server.start(0, certificates.server_context(server), "127.0.0.1")
+    connector = aiohttp.TCPConnector(ssl=instance.trust(instance.authority.certificate_pem))
+    instance.session = aiohttp.ClientSession(connector=connector)
+    yield instance
+    await instance.session.close()
+    await instance.agent_server.stop()
 
 
 async def directive(socket: aiohttp.ClientWebSocketResponse) -> Directive:
@@ -103,46 +103,46 @@ def refusals(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 async def test_report_is_stored_and_answered(harness: Harness) -> None:
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
     assert await directive(socket) == Directive(attempt=1, run=False, slot=0)
     await socket.send_bytes(messages.encode(replace_report(sequence=2)))
     assert (await directive(socket)).attempt == 1, "each report is answered, so that the agent knows it is confirmed"
-    agent = harness.hub.agents(JOB)["pod-0"]
+    agent = harness.agent_server.agents(JOB)["pod-0"]
     assert agent.connected and agent.report.sequence == 2 and agent.heartbeat_age_seconds < 5
 
 
 async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(harness: Harness) -> None:
     first, second = Directive(attempt=1, run=False, slot=0), Directive(attempt=1, run=True, slot=0)
     other = Directive(attempt=1, run=True, slot=1)
-    harness.hub.publish(JOB, {"pod-0": first})
+    harness.agent_server.publish(JOB, {"pod-0": first})
     socket, later = await harness.connect("t0"), await harness.connect("t1")
     await socket.send_bytes(messages.encode(REPORT))
     assert await directive(socket) == first
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0), "pod-1": other})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0), "pod-1": other})
     assert await directive(later) == other
-    harness.hub.publish(JOB, {"pod-0": second, "pod-1": other})
+    harness.agent_server.publish(JOB, {"pod-0": second, "pod-1": other})
     assert await directive(socket) == second, "an equal directive was pushed again"
 
 
 async def test_no_directive_is_sent_without_the_lease(harness: Harness) -> None:
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0)})
     harness.holds_lease = False
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
     harness.holds_lease = True
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=2, run=False, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=2, run=False, slot=0)})
     assert (await directive(socket)).attempt == 2
 
 
 async def test_a_pod_that_the_plan_does_not_name_gets_no_directive(harness: Harness) -> None:
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
-    harness.hub.publish(JOB, {"pod-1": Directive(attempt=1, run=True, slot=1)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-1": Directive(attempt=1, run=True, slot=1)})
     left_out, named = await harness.connect("t0"), await harness.connect("t1")
     await left_out.send_bytes(messages.encode(REPORT))
-    await eventually("the first report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the first report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
     await named.send_bytes(messages.encode(replace_report(incarnation=1)))
     assert (await directive(named)).slot == 1
     with pytest.raises(TimeoutError):
@@ -157,7 +157,7 @@ async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) ->
         before = len(harness.changes)
         await socket.send_bytes(messages.encode(report))
         await eventually(
-            "the report is stored", lambda: harness.hub.agents(JOB)["pod-0"].report.sequence == report.sequence
+            "the report is stored", lambda: harness.agent_server.agents(JOB)["pod-0"].report.sequence == report.sequence
         )
         return len(harness.changes) - before
 
@@ -172,42 +172,46 @@ async def test_only_significant_changes_trigger_a_reconcile(harness: Harness) ->
     assert await wakes(replace_report(sequence=4, ranks=(rank,), **stepping | {"metrics": Metrics(step=2)})) == 0
     rank = RankState(rank=0, phase=Phase.EXIT, step=2, exit_code=-9)
     assert await wakes(replace_report(sequence=5, ranks=(rank,), **stepping)) == 1, "an exit code"
-    held = (CheckpointId(2, 1),)
-    assert await wakes(replace_report(sequence=6, ranks=(rank,), local_checkpoints=held, **stepping)) == 1, (
+    snapshots = (CheckpointId(2, 1),)
+    assert await wakes(replace_report(sequence=6, ranks=(rank,), local_checkpoints=snapshots, **stepping)) == 1, (
         "a new snapshot"
     )
     line = LogObservation(name="boom", watched_seconds=9.0, seen_seconds_ago=0.1)
     assert (
-        await wakes(replace_report(sequence=7, ranks=(rank,), local_checkpoints=held, log=(line,), **stepping)) == 1
+        await wakes(replace_report(sequence=7, ranks=(rank,), local_checkpoints=snapshots, log=(line,), **stepping))
+        == 1
     ), "a line"
     line = LogObservation(name="boom", watched_seconds=19.0, seen_seconds_ago=0.2)
-    assert await wakes(replace_report(sequence=8, ranks=(rank,), local_checkpoints=held, log=(line,), **stepping)) == 0
+    assert (
+        await wakes(replace_report(sequence=8, ranks=(rank,), local_checkpoints=snapshots, log=(line,), **stepping))
+        == 0
+    )
     await socket.close()
-    await eventually("the disconnect wakes", lambda: not harness.hub.agents(JOB)["pod-0"].connected)
+    await eventually("the disconnect wakes", lambda: not harness.agent_server.agents(JOB)["pod-0"].connected)
     assert len(harness.changes) == 8
 
 
 async def test_an_old_or_repeated_report_changes_nothing(harness: Harness) -> None:
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=3, run=True, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=3, run=True, slot=0)})
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(replace_report(sequence=9, attempt=3)))
     await directive(socket)
     await socket.send_bytes(messages.encode(replace_report(sequence=8, attempt=2)))
     await directive(socket)
-    assert harness.hub.agents(JOB)["pod-0"].report.attempt == 3
+    assert harness.agent_server.agents(JOB)["pod-0"].report.attempt == 3
     await socket.send_bytes(messages.encode(replace_report(boot="b2", sequence=1, attempt=0)))
     await directive(socket)
-    assert harness.hub.agents(JOB)["pod-0"].report.boot == "b2", "a restarted agent counts from the beginning"
+    assert harness.agent_server.agents(JOB)["pod-0"].report.boot == "b2", "a restarted agent counts from the beginning"
 
 
 async def test_the_newest_connection_of_a_pod_wins(harness: Harness) -> None:
     old = await harness.connect()
     new = await harness.connect()
     assert (await closing(old))[0] == CLOSE_REPLACED_CONNECTION
-    harness.hub.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
     await new.send_bytes(messages.encode(REPORT))
     assert (await directive(new)).run
-    assert harness.hub.connected == 1 and harness.hub.agents(JOB)["pod-0"].connected
+    assert harness.agent_server.connected == 1 and harness.agent_server.agents(JOB)["pod-0"].connected
 
 
 @pytest.mark.parametrize(
@@ -219,10 +223,10 @@ async def test_malformed_report_is_rejected_and_the_server_keeps_running(
     for _ in range(3):
         socket = await harness.connect()
         await socket.send_bytes(garbage)
-        code, words = await closing(socket)
-        assert code == CLOSE_MALFORMED and "invalid report" in words
+        code, reason = await closing(socket)
+        assert code == CLOSE_MALFORMED and "invalid report" in reason
     assert harness.refusals == ["garbage"] * 3 and len(refusals(caplog)) == 1, "logged once"
-    await serves(harness)
+    await assert_still_serving(harness)
 
 
 async def test_an_oversize_message_is_refused(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -232,15 +236,15 @@ async def test_an_oversize_message_is_refused(harness: Harness, caplog: pytest.L
         assert (await closing(socket))[0] == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
     await eventually("counted", lambda: harness.refusals == ["oversize"] * 2)
     assert len(refusals(caplog)) == 1
-    assert not harness.hub.agents(JOB)
-    await serves(harness)
+    assert not harness.agent_server.agents(JOB)
+    await assert_still_serving(harness)
 
 
 async def test_largest_allowed_report_is_accepted(harness: Harness) -> None:
     socket = await harness.connect()
     text = messages.encode(REPORT)
     await socket.send_bytes(text + b" " * (messages.MAX_REPORT_BYTES - 1024 - len(text)))
-    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
 
 
 async def test_unknown_token_is_rejected_and_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -249,38 +253,38 @@ async def test_unknown_token_is_rejected_and_not_logged(harness: Harness, caplog
             await harness.connect("stolen")
         assert refusal.value.status == 401
     assert len(refusals(caplog)) == 1 and "stolen" not in caplog.text, "a token is never logged"
-    await serves(harness)
+    await assert_still_serving(harness)
 
 
 async def test_reports_from_a_replaced_pod_are_rejected(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
+    await eventually("the report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
     harness.replaced.add("pod-0")
     for sequence in (2, 3, 4):
         await socket.send_bytes(messages.encode(replace_report(sequence=sequence, attempt=7)))
-        code, words = await closing(socket)
-        assert code == CLOSE_REFUSED and "was replaced" in words
+        code, reason = await closing(socket)
+        assert code == CLOSE_REFUSED and "was replaced" in reason
         socket = await harness.connect()
     assert harness.refusals == ["replaced-pod"] * 3 and len(refusals(caplog)) == 1, "logged once"
-    assert harness.hub.agents(JOB)["pod-0"].report.attempt == 1
-    await serves(harness)
+    assert harness.agent_server.agents(JOB)["pod-0"].report.attempt == 1
+    await assert_still_serving(harness)
 
 
 async def test_report_with_the_wrong_incarnation_is_rejected(harness: Harness) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(replace_report(incarnation=4)))
     assert (await closing(socket))[0] == CLOSE_REFUSED
-    assert harness.refusals == ["wrong-incarnation"] and not harness.hub.agents(JOB)
+    assert harness.refusals == ["wrong-incarnation"] and not harness.agent_server.agents(JOB)
 
 
 async def test_a_pod_that_is_gone_is_forgotten(harness: Harness) -> None:
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
-    await eventually("the report is stored", lambda: "pod-0" in harness.hub.agents(JOB))
-    harness.hub.forget_pod(JOB, "pod-0")
+    await eventually("the report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
+    harness.agent_server.forget_pod(JOB, "pod-0")
     assert (await closing(socket))[0] == CLOSE_REFUSED
-    assert harness.hub.agents(JOB) == {} and harness.hub.connected == 0
+    assert harness.agent_server.agents(JOB) == {} and harness.agent_server.connected == 0
 
 
 async def test_a_plain_request_is_answered(harness: Harness) -> None:
@@ -289,7 +293,7 @@ async def test_a_plain_request_is_answered(harness: Harness) -> None:
         assert response.status == 400
     async with harness.session.get(url) as response:
         assert response.status == 401
-    await serves(harness)
+    await assert_still_serving(harness)
 
 
 async def test_non_tls_traffic_does_not_stop_the_server(harness: Harness) -> None:
@@ -297,7 +301,7 @@ async def test_non_tls_traffic_does_not_stop_the_server(harness: Harness) -> Non
     writer.write(b"GET / HTTP/1.1\r\n\r\n" * 100)
     await reader.read()
     writer.close()
-    await serves(harness)
+    await assert_still_serving(harness)
 
 
 async def test_another_authority_is_not_trusted(harness: Harness) -> None:
@@ -310,15 +314,15 @@ async def test_another_authority_is_not_trusted(harness: Harness) -> None:
 
 async def test_shutdown_asks_agents_to_reconnect(harness: Harness) -> None:
     socket = await harness.connect()
-    stopping = asyncio.create_task(harness.hub.stop())
-    code, words = await closing(socket)
-    assert code == aiohttp.WSCloseCode.GOING_AWAY and "reconnect later" in words
+    stopping = asyncio.create_task(harness.agent_server.stop())
+    code, reason = await closing(socket)
+    assert code == aiohttp.WSCloseCode.GOING_AWAY and "reconnect later" in reason
     await stopping
 
 
-async def serves(harness: Harness) -> None:
+async def assert_still_serving(harness: Harness) -> None:
     """Assert that the server still responds to a valid agent."""
-    harness.hub.publish(JOB, {"pod-1": Directive(attempt=5, run=True, slot=1)})
+    harness.agent_server.publish(JOB, {"pod-1": Directive(attempt=5, run=True, slot=1)})
     socket = await harness.connect("t1")
     await socket.send_bytes(messages.encode(replace_report(incarnation=1)))
     assert (await directive(socket)).attempt == 5
@@ -353,13 +357,13 @@ async def test_undecodable_report_closes_only_its_connection(harness: Harness, d
     socket = await harness.connect()
     await socket.send_bytes(data)
     assert (await closing(socket))[0] == CLOSE_MALFORMED
-    await serves(harness)
+    await assert_still_serving(harness)
 
 
 async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "NAMESPACE_BUDGET_BYTES", 15_000)
     harness.peers |= {uid: replace(PEER, pod_uid=uid, namespace="hostile") for uid in ("a", "b")}
-    harness.hub.publish(JOB, dict.fromkeys(("a", "b", "pod-0"), Directive(attempt=1, run=False, slot=0)))
+    harness.agent_server.publish(JOB, dict.fromkeys(("a", "b", "pod-0"), Directive(attempt=1, run=False, slot=0)))
 
     async def is_accepted(token: str, sequence: int = 1) -> bool:
         async with await harness.connect(token) as socket:
@@ -369,7 +373,7 @@ async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypa
     assert await is_accepted("a") and await is_accepted("a", sequence=2)
     assert not await is_accepted("b") and harness.refusals == ["over-budget"]
     assert await is_accepted("t0")
-    harness.hub.forget_pod(JOB, "a")
+    harness.agent_server.forget_pod(JOB, "a")
     assert await is_accepted("b")
 
 
@@ -379,5 +383,5 @@ async def test_report_flood_slows_only_its_connection(harness: Harness, monkeypa
     socket = await harness.connect()
     for sequence in range(1, 10):
         await socket.send_bytes(messages.encode(replace_report(sequence=sequence)))
-    await serves(harness)
-    assert harness.hub.agents(JOB)["pod-0"].report.sequence == 1
+    await assert_still_serving(harness)
+    assert harness.agent_server.agents(JOB)["pod-0"].report.sequence == 1

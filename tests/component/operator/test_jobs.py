@@ -33,8 +33,8 @@ def test_older_job_version_is_ignored() -> None:
     assert jobs.update(job_body("u", 7, status={"attempt": 2}))
     assert not jobs.update_from_watch(job_body("u", 5, status={"attempt": 1})), "the stream is behind our own write"
     assert not jobs.update_from_watch(job_body("u", 7))
-    found = jobs.get("u")
-    assert found is not None and found.job.status.attempt == 2
+    cached = jobs.get("u")
+    assert cached is not None and cached.job.status.attempt == 2
     assert jobs.update_from_watch(job_body("u", 10, status={"attempt": 2})), "versions are numbers, not text"
 
 
@@ -44,7 +44,7 @@ def test_a_name_belongs_to_its_newest_object() -> None:
     jobs.update(job_body("new", 9))
     jobs.update(job_body("old", 6))
     jobs.remove("old")
-    assert jobs.find_uid("team", "tiny") == "new" and [one.job.uid for one in jobs.all()] == ["new"]
+    assert jobs.find_uid("team", "tiny") == "new" and [parsed.job.uid for parsed in jobs.all()] == ["new"]
     jobs.remove("new")
     assert jobs.find_uid("team", "tiny") is None
 
@@ -98,7 +98,7 @@ class Cluster:
         self.seen: list[str] = []
         self.gone: list[str] = []
         self.jobs = JobCache(clock)
-        self.sweep = Resync(
+        self.resync = Resync(
             jobs=self.jobs,
             list_jobs=self.list,
             read_job=self.read,
@@ -131,18 +131,18 @@ async def test_resync_applies_missed_changes() -> None:
     cluster.jobs.update_from_watch(job_body("deleted", 3, name="b"))
     cluster.bodies = {"new": job_body("new", 8), "odd": job_body("odd", 9, name="vanishing")}
     clock.now = INTERVAL_SECONDS
-    await cluster.sweep.run_once()
+    await cluster.resync.run_once()
     assert cluster.gone == ["deleted"] and cluster.seen == ["new"]
-    assert cluster.sweep.age() == 0.0
+    assert cluster.resync.age() == 0.0
     clock.now += 299.0
-    assert cluster.sweep.age() == 299.0
+    assert cluster.resync.age() == 299.0
 
 
 async def test_watch_age_grows_without_a_successful_resync() -> None:
     clock = Clock()
     cluster = Cluster(clock)
     clock.now = INTERVAL_SECONDS * 2
-    assert cluster.sweep.age() == INTERVAL_SECONDS
+    assert cluster.resync.age() == INTERVAL_SECONDS
 
 
 def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,7 +157,7 @@ def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pyt
 async def test_resync_continues_after_an_error_in_one_job() -> None:
     cluster = Cluster(Clock())
     cluster.bodies = {"bad": job_body("bad", 8, "bad", meta={"creationTimestamp": "?"}), "good": job_body("good", 9)}
-    await cluster.sweep.run_once()
+    await cluster.resync.run_once()
     assert [parsed.job.uid for parsed in cluster.jobs.all()] == ["good"]
 
 

@@ -56,47 +56,47 @@ class Recorder:
             yield line
 
     def _record(self, method: str, path: str, body: Any, content_type: str, watch: bool) -> None:
-        found = PATH.fullmatch(path)
-        assert found is not None, path
-        read = "watch" if watch else "get" if found["name"] else "list"
+        match = PATH.fullmatch(path)
+        assert match is not None, path
+        read = "watch" if watch else "get" if match["name"] else "list"
         verb = {"GET": read, "POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}[method]
-        resource = found["plural"] + (f"/{found['subresource']}" if found["subresource"] else "")
-        self.used.add((found["group"] or "", resource, verb))
+        resource = match["plural"] + (f"/{found['subresource']}" if match["subresource"] else "")
+        self.used.add((match["group"] or "", resource, verb))
         self.calls.append((method, path, body))
         if method == "PATCH":
             assert content_type == "application/json-patch+json"
 
 
-async def all_calls(one: Kube) -> None:
-    await one.get_job("team", "tiny")
-    await one.list_job_keys()
-    await one.write_job_status("team", "tiny", "7", {"state": "Running"})
-    await one.delete_job("team", "tiny", "uid")
+async def all_calls(kube: Kube) -> None:
+    await kube.get_job("team", "tiny")
+    await kube.list_job_keys()
+    await kube.write_job_status("team", "tiny", "7", {"state": "Running"})
+    await kube.delete_job("team", "tiny", "uid")
     for resource in (PODS, NODES):
-        assert [page async for page in one.pages(resource)]
-        async with aclosing(one.watch(resource, "5", 70.0)) as stream:
+        assert [page async for page in kube.pages(resource)]
+        async with aclosing(kube.watch(resource, "5", 70.0)) as stream:
             assert [line async for line in stream] == []
-    await one.get_pod("team", "p")
-    await one.is_pod_gone("team", "p", "u")
-    await one.pod_events("team", "u")
-    await one.create_pod("team", {}, wait_for_admission=True)
-    await one.label_pod("team", "p", "u", {"ciuic.io/slot": "1"})
-    await one.delete_pod("team", "p", "u", 0)
-    await one.create_event("team", {})
-    await one.cluster_uid()
-    await one.review_token("token", "audience")
-    await one.get_secret("system", "ca")
-    await one.create_secret("system", {})
-    await one.ensure_webhook_ca_bundle("Y2E=")
-    await one.get_lease(1.0)
-    await one.create_lease({}, 1.0)
-    await one.update_lease({}, 1.0)
+    await kube.get_pod("team", "p")
+    await kube.is_pod_gone("team", "p", "u")
+    await kube.pod_events("team", "u")
+    await kube.create_pod("team", {}, wait_for_admission=True)
+    await kube.label_pod("team", "p", "u", {"ciuic.io/slot": "1"})
+    await kube.delete_pod("team", "p", "u", 0)
+    await kube.create_event("team", {})
+    await kube.cluster_uid()
+    await kube.review_token("token", "audience")
+    await kube.get_secret("system", "ca")
+    await kube.create_secret("system", {})
+    await kube.ensure_webhook_ca_bundle("Y2E=")
+    await kube.get_lease(1.0)
+    await kube.create_lease({}, 1.0)
+    await kube.update_lease({}, 1.0)
 
 
 async def test_rbac_rules_match_the_api_calls() -> None:
     recorder = Recorder()
-    one = Kube(recorder, lambda: True, write_seconds=10.0)
-    await all_calls(one)
+    kube = Kube(recorder, lambda: True, write_seconds=10.0)
+    await all_calls(kube)
     granted = {(rule.group, rule.resource, verb) for rule in RULES for verb in rule.verbs}
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
@@ -148,10 +148,10 @@ async def test_status_write_replaces_the_status_with_a_version_precondition() ->
 
 async def test_deletions_use_a_uid_precondition_and_background_propagation() -> None:
     recorder = Recorder()
-    one = Kube(recorder, lambda: True, 10.0)
-    await one.delete_pod("team", "p", "u", 0)
-    await one.delete_pod("team", "p", "u", None)
-    await one.delete_job("team", "tiny", "j")
+    kube = Kube(recorder, lambda: True, 10.0)
+    await kube.delete_pod("team", "p", "u", 0)
+    await kube.delete_pod("team", "p", "u", None)
+    await kube.delete_job("team", "tiny", "j")
     forced, gentle, job = (body for _, _, body in recorder.calls)
     assert forced["preconditions"] == {"uid": "u"} and forced["gracePeriodSeconds"] == 0
     assert "gracePeriodSeconds" not in gentle
@@ -168,13 +168,13 @@ class Reviewer(Recorder):
 
 async def test_a_review_counts_only_for_its_audience() -> None:
     extra = {"authentication.kubernetes.io/pod-uid": ["u"]}
-    one = Reviewer(status={"authenticated": True, "audiences": ["mine"], "user": {"username": "x", "extra": extra}})
-    review = Kube(one, lambda: True, 10.0).review_token
+    kube = Reviewer(status={"authenticated": True, "audiences": ["mine"], "user": {"username": "x", "extra": extra}})
+    review = Kube(kube, lambda: True, 10.0).review_token
     assert await review("t", "mine") == {"authentication.kubernetes.io/pod-uid": ("u",)}
     assert await review("t", "other") is None
-    one.status = {"authenticated": True, "user": {"extra": extra}}
+    kube.status = {"authenticated": True, "user": {"extra": extra}}
     assert await review("t", "mine") is None, "a review without audiences is not accepted"
-    one.status = {"authenticated": False, "error": "expired"}
+    kube.status = {"authenticated": False, "error": "expired"}
     assert await review("t", "mine") is None
 
 

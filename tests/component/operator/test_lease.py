@@ -17,18 +17,18 @@ SECONDS = 0.5
 
 
 @pytest.fixture(autouse=True)
-async def leaps(monkeypatch: pytest.MonkeyPatch) -> None:
+async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the event loop in virtual time that jumps to the next timer, so that system load has no effect."""
     loop: Any = asyncio.get_running_loop()
     now, select = loop.time(), loop._selector.select
 
-    def leap(seconds: float | None) -> Any:
+    def advance(seconds: float | None) -> Any:
         nonlocal now
         now += seconds or 0.0
         return select(0)
 
     monkeypatch.setattr(loop, "time", lambda: now)
-    monkeypatch.setattr(loop._selector, "select", leap)
+    monkeypatch.setattr(loop._selector, "select", advance)
 
 
 @dataclass
@@ -40,12 +40,12 @@ class Server:
     failing: Exception | None = None
     writes: list[str] = field(default_factory=list)
     """This lists the holder identity of each write, in order."""
-    looks: int = 0
+    reads: int = 0
     gone: set[str] = field(default_factory=set)
     """These pods are deleted. Each entry has the form namespace/name/UID."""
 
     async def get_lease(self, seconds: float) -> dict[str, Any] | None:
-        self.looks += 1
+        self.reads += 1
         self._fail()
         return copy.deepcopy(self.body)
 
@@ -91,41 +91,41 @@ def lease(server: Server, release: str = "ns/a", pod: str = "pod-1", process: st
 
 
 @contextmanager
-def kept(one: Lease) -> Iterator[asyncio.Task[None]]:
-    task = asyncio.create_task(one.keep_renewing())
+def renewing(leader: Lease) -> Iterator[asyncio.Task[None]]:
+    task = asyncio.create_task(leader.keep_renewing())
     try:
         yield task
     finally:
         task.cancel()
 
 
-async def within(seconds: float, one: Lease) -> None:
+async def acquire_within(seconds: float, leader: Lease) -> None:
     async with asyncio.timeout(seconds):
-        await one.acquire()
+        await leader.acquire()
 
 
 async def test_a_free_lease_is_taken_and_renewed() -> None:
     server = Server()
-    one = lease(server)
-    assert not one.is_held()
-    await one.acquire()
-    assert one.is_held() and server.spec["holderIdentity"] == "ns/a/pod-1/p1"
+    leader = lease(server)
+    assert not leader.is_held()
+    await leader.acquire()
+    assert leader.is_held() and server.spec["holderIdentity"] == "ns/a/pod-1/p1"
     assert server.spec["leaseTransitions"] == 1
     assert server.body is not None and server.body["metadata"]["annotations"]["ciuic.io/release"] == "ns/a"
     renewed = server.spec["renewTime"]
-    with kept(one):
+    with renewing(leader):
         await eventually("renewed", lambda: server.spec["renewTime"] != renewed)
-    assert server.spec["leaseTransitions"] == 1 and one.is_held()
+    assert server.spec["leaseTransitions"] == 1 and leader.is_held()
 
 
 async def test_leadership_ends_before_the_lease_expires() -> None:
     server, now = Server(), [0.0]
-    one = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=30.0, clock=lambda: now[0])
-    await one.acquire()
+    leader = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=30.0, clock=lambda: now[0])
+    await leader.acquire()
     now[0] = 19.9
-    assert one.is_held()
+    assert leader.is_held()
     now[0] = 20.1
-    assert not one.is_held(), "ten seconds remain for writes in flight"
+    assert not leader.is_held(), "ten seconds remain for writes in flight"
 
 
 async def test_stale_lease_is_acquired_after_it_expires() -> None:
@@ -133,7 +133,7 @@ async def test_stale_lease_is_acquired_after_it_expires() -> None:
     await lease(server, pod="dead").acquire()
     successor = lease(server, pod="pod-2")
     started = asyncio.get_running_loop().time()
-    await within(5, successor)
+    await acquire_within(5, successor)
     assert asyncio.get_running_loop().time() - started > 0.9, "the duration stored in the Lease applies"
     assert successor.is_held() and server.spec["leaseTransitions"] == 2
 
@@ -143,7 +143,7 @@ async def test_lease_of_a_deleted_pod_is_acquired_early() -> None:
     server = Server(gone={"ns/dead-name/dead"})
     await lease(server, pod="dead").acquire()
     started = asyncio.get_running_loop().time()
-    await within(5, lease(server, pod="pod-2"))
+    await acquire_within(5, lease(server, pod="pod-2"))
     assert SECONDS * 0.3 < asyncio.get_running_loop().time() - started < SECONDS * 0.5
 
 
@@ -153,7 +153,7 @@ async def test_pod_annotation_of_a_previous_holder_is_ignored() -> None:
     assert server.body is not None
     server.body["spec"]["holderIdentity"] = "ns/a/new/p1"
     started = asyncio.get_running_loop().time()
-    await within(5, lease(server, pod="pod-2"))
+    await acquire_within(5, lease(server, pod="pod-2"))
     assert asyncio.get_running_loop().time() - started > 0.9, "the Lease must expire first"
 
 
@@ -162,21 +162,21 @@ async def test_deleted_pod_keeps_the_lease_while_it_renews() -> None:
     server = Server(gone={"ns/pod-1-name/pod-1"})
     holder = lease(server)
     await holder.acquire()
-    with kept(holder), pytest.raises(TimeoutError):
-        await within(2.5, lease(server, pod="pod-2"))
+    with renewing(holder), pytest.raises(TimeoutError):
+        await acquire_within(2.5, lease(server, pod="pod-2"))
 
 
 async def test_candidate_waits_for_a_running_leader_of_the_same_release() -> None:
     server = Server()
     holder, second = lease(server), lease(server, pod="pod-2")
     await holder.acquire()
-    with kept(holder):
+    with renewing(holder):
         with pytest.raises(TimeoutError):
-            await within(2.5, second)
+            await acquire_within(2.5, second)
         assert set(server.writes) == {"ns/a/pod-1/p1"}
         await holder.release()
         assert not holder.is_held()
-        await within(5, second)
+        await acquire_within(5, second)
     assert second.is_held()
 
 
@@ -184,8 +184,8 @@ async def test_running_leader_of_another_release_is_reported() -> None:
     server = Server()
     holder = lease(server, release="prod/first")
     await holder.acquire()
-    with kept(holder), pytest.raises(LeaseRefused, match=r"release prod/first .*uninstall one of the two"):
-        await within(5, lease(server, release="test/second", pod="pod-9"))
+    with renewing(holder), pytest.raises(LeaseRefused, match=r"release prod/first .*uninstall one of the two"):
+        await acquire_within(5, lease(server, release="test/second", pod="pod-9"))
     assert set(server.writes) == {"prod/first/pod-1/p1"}
 
 
@@ -193,7 +193,7 @@ async def test_a_dead_holder_of_another_release_is_replaced() -> None:
     server = Server()
     await lease(server, release="prod/first").acquire()
     second = lease(server, release="test/second", pod="pod-9")
-    await within(5, second)
+    await acquire_within(5, second)
     assert second.is_held() and server.body is not None
     assert server.body["metadata"]["annotations"]["ciuic.io/release"] == "test/second"
 
@@ -203,51 +203,51 @@ async def test_a_restarted_container_need_not_wait() -> None:
     await lease(server, process="p1").acquire()
     again = lease(server, process="p2")
     await again.acquire()
-    assert again.is_held() and server.looks == 2
+    assert again.is_held() and server.reads == 2
 
 
 async def test_processes_outside_a_cluster_do_not_share_an_identity() -> None:
     server = Server()
     await lease(server, pod="", process="p1").acquire()
     with pytest.raises(TimeoutError):
-        await within(SECONDS * 0.5, lease(server, pod="", process="p2"))
+        await acquire_within(SECONDS * 0.5, lease(server, pod="", process="p2"))
 
 
 async def test_released_lease_is_available_immediately() -> None:
     server = Server()
-    one = lease(server, release="prod/first")
-    await one.acquire()
-    await one.release()
+    leader = lease(server, release="prod/first")
+    await leader.acquire()
+    await leader.release()
     await lease(server, release="test/second", pod="pod-9").acquire()
-    assert server.looks == 2
+    assert server.reads == 2
 
 
 async def test_a_lease_that_another_took_is_lost() -> None:
     server = Server()
-    one = lease(server)
-    await one.acquire()
-    with kept(one) as keeping:
+    leader = lease(server)
+    await leader.acquire()
+    with renewing(leader) as renewal:
         taken = copy.deepcopy(server.body)
         assert taken is not None
         taken["spec"]["holderIdentity"] = "ns/b/x/y"
         await server.update_lease(taken, 1.0)
-        looks = server.looks
+        reads = server.reads
         with pytest.raises(LeaseLost, match="ns/b/x/y"):
-            await asyncio.wait_for(keeping, 5)
-        assert server.looks == looks + 1, "the loss is detected with a single read"
-    assert not one.is_held()
-    await one.release()
+            await asyncio.wait_for(renewal, 5)
+        assert server.reads == reads + 1, "the loss is detected with a single read"
+    assert not leader.is_held()
+    await leader.release()
     assert server.spec["holderIdentity"] == "ns/b/x/y", "another holder's Lease is not released"
 
 
 async def test_lease_is_released_after_a_lost_renewal_response() -> None:
     """The renewal was stored, so the release conflicts at first and must be retried."""
     server = Server()
-    one = lease(server)
-    await one.acquire()
+    leader = lease(server)
+    await leader.acquire()
     assert server.body is not None
     await server.update_lease(server.body, 1.0)
-    await one.release()
+    await leader.release()
     assert server.spec["holderIdentity"] == ""
 
 
@@ -259,43 +259,43 @@ async def test_release_without_leadership_writes_nothing() -> None:
 
 async def test_concurrent_annotation_does_not_lose_the_lease() -> None:
     server = Server()
-    one = lease(server)
-    await one.acquire()
-    with kept(one) as keeping:
+    leader = lease(server)
+    await leader.acquire()
+    with renewing(leader) as renewal:
         touched = copy.deepcopy(server.body)
         assert touched is not None
         touched["metadata"]["annotations"]["note"] = "x"
         await server.update_lease(touched, 1.0)
         written = len(server.writes)
         await eventually("renewed", lambda: len(server.writes) > written)
-        assert not keeping.done() and one.is_held()
+        assert not renewal.done() and leader.is_held()
 
 
 async def test_lease_survives_only_a_short_api_server_outage() -> None:
     server = Server()
-    one = lease(server)
-    await one.acquire()
-    with kept(one) as keeping:
+    leader = lease(server)
+    await leader.acquire()
+    with renewing(leader) as renewal:
         server.failing = Unavailable("no answer")
         await asyncio.sleep(SECONDS * 0.3)
         server.failing = None
         written = len(server.writes)
         await eventually("renewed", lambda: len(server.writes) > written)
-        assert one.is_held()
+        assert leader.is_held()
         server.failing = Unavailable("no answer")
         with pytest.raises(LeaseLost, match="could not be renewed"):
-            await asyncio.wait_for(keeping, 5)
-    assert not one.is_held()
+            await asyncio.wait_for(renewal, 5)
+    assert not leader.is_held()
 
 
 async def test_acquire_retries_outages_but_not_permission_errors() -> None:
     server = Server(failing=Unavailable("no answer"))
-    one = lease(server)
-    acquiring = asyncio.create_task(one.acquire())
+    leader = lease(server)
+    acquiring = asyncio.create_task(leader.acquire())
     await asyncio.sleep(0.1)
     assert not acquiring.done()
     server.failing = None
     await asyncio.wait_for(acquiring, 2)
     server.failing = Forbidden("leases is forbidden")
     with pytest.raises(Forbidden):
-        await within(2, lease(server, pod="pod-3"))
+        await acquire_within(2, lease(server, pod="pod-3"))

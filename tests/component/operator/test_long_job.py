@@ -46,13 +46,13 @@ async def test_long_phases_are_not_detected_as_hangs(
     pauses = {"PAUSE_SECONDS": str(pause_seconds), "STEP_SECONDS": str(step_seconds), "OMP_NUM_THREADS": "1"}
     pods = Pods(job, tmp_path, s3.environment() | pauses, RANK)
 
-    def seen() -> dict[str, Any]:
+    def read_status() -> dict[str, Any]:
         if operator.has_ended():  # Under load it can lose its Lease. Restart it as the kubelet would.
             operator.launch()
         return job.status()
 
-    def is_well() -> bool:
-        status = seen()
+    def is_healthy() -> bool:
+        status = read_status()
         return "lastCommitted" in status.get("checkpoints", {}) and (status["state"], status["ready"]) == (
             "Running",
             "2/2",
@@ -72,7 +72,9 @@ async def test_long_phases_are_not_detected_as_hangs(
         await job.has_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         # The step timeout is at least ten minutes until the step duration has been learned.
-        while "step" not in {pace["phase"] for pace in seen().get("internal", {}).get("phaseDurations", ())}:
+        while "step" not in {
+            duration["phase"] for duration in read_status().get("internal", {}).get("phaseDurations", ())
+        }:
             pods.refresh_tokens()
             await asyncio.sleep(1.0)
         began = time.monotonic()
@@ -83,15 +85,15 @@ async def test_long_phases_are_not_detected_as_hangs(
             if stalled is not (stall <= now < stall + stall_seconds):
                 stalled = not stalled
                 s3.signal(signal.SIGSTOP if stalled else signal.SIGCONT)
-            status = seen()
+            status = read_status()
             assert status["attempt"] <= 1 and status["restarts"]["total"] == 0, str(status)
             await asyncio.sleep(1.0)
-        await eventually("a checkpoint is in S3 and both agents are connected", is_well, 600.0)
-        status = seen()
+        await eventually("a checkpoint is in S3 and both agents are connected", is_healthy, 600.0)
+        status = read_status()
         assert status["attempt"] == 1 and status["restarts"]["total"] == 0
-        stood = [message for reason, message in job.events() if reason == "Stalled"]
+        stall_events = [message for reason, message in job.events() if reason == "Stalled"]
         print(f"{minutes} minutes, {status['progress']['step']} steps, {len(stood)} times stalled, no restart")
-        assert not stood
+        assert not stall_events
     finally:
         pods.stop()
         s3.stop()

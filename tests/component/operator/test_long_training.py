@@ -106,7 +106,7 @@ class Run:
         self.s3.stop()
 
 
-async def kept_alive(operator: OperatorProcess) -> None:
+async def supervise_operator(operator: OperatorProcess) -> None:
     """Restart the operator whenever it exits, as the kubelet would. It can lose its Lease under load."""
     while True:
         if operator.has_ended():
@@ -133,9 +133,9 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
             namespace = f"long-{name}-{os.getpid()}"
             api.kubectl("create", "namespace", namespace)
             api.kubectl("create", "serviceaccount", "default", "-n", namespace)
-            made = Run(LiveJob(api, namespace), data, tmp_path / name, seed, environment)
-            ends.callback(made.stop)
-            return made
+            run = Run(LiveJob(api, namespace), data, tmp_path / name, seed, environment)
+            ends.callback(run.stop)
+            return run
 
         yield make
 
@@ -144,7 +144,7 @@ def new_run(api: ApiServer, data: Path, tmp_path: Path) -> Iterator[NewRun]:
 @pytest.mark.timeout(7200)
 async def test_faults_do_not_change_the_training_result(operator: OperatorProcess, new_run: NewRun, data: Path) -> None:
     await operator.start()
-    keeping = asyncio.create_task(kept_alive(operator))
+    supervisor = asyncio.create_task(supervise_operator(operator))
     clean: dict[int, tuple[float, dict[int, float]]] = {}
     ordinary: dict[int, set[tuple[int, str]]] = {}
     """These guards triggered in fault-free runs, because some seeds have a loss spike on some CPUs."""
@@ -154,7 +154,7 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
         clean[seed], ordinary[seed] = (await run.ends(), run.losses()), run.verdicts()
         run.stop()
         print(f"seed {seed}: held-out loss {clean[seed][0]}", flush=True)
-    seed = sorted(SEEDS, key=lambda one: clean[one][0])[len(SEEDS) // 2]
+    seed = sorted(SEEDS, key=lambda candidate: clean[candidate][0])[len(SEEDS) // 2]
 
     killed = new_run("killed", seed)
     await killed.start()
@@ -185,9 +185,9 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
     assert sorted(run.losses()) == list(range(1, STEPS + 1))
     assert {verdict for _, verdict in run.verdicts() - ordinary[seed]} == {"LossNotFinite"}
     assert damaged in run.quarantined()
-    losses = [found for found, _ in clean.values()]
+    losses = [eval_loss for eval_loss, _ in clean.values()]
     assert min(losses) <= loss <= max(losses)
-    keeping.cancel()
+    supervisor.cancel()
 
 
 def newest(s3: Gateway) -> tuple[int, Path]:

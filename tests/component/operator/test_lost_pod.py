@@ -11,7 +11,7 @@ from typing import Any
 from ciuic_trainer.checkpointing.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
-from tests.component.operator.test_long_training import RANK, kept_alive, newest
+from tests.component.operator.test_long_training import RANK, newest, supervise_operator
 from tests.support import ROOT
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -39,13 +39,15 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         """Return the matching log records of both ranks, ignoring incomplete last lines."""
         texts = [file.read_text().rpartition("\n")[0] for file in (tmp_path / "logs").iterdir()]
         lines = [line for text in texts for line in text.splitlines()]
-        return [one for one in map(json.loads, lines) if one["kind"] == kind and fields.items() <= one.items()]
+        return [
+            record for record in map(json.loads, lines) if record["kind"] == kind and fields.items() <= record.items()
+        ]
 
     def send(number: int) -> None:
         for pid in lost.ranks():
             os.kill(pid, number)
 
-    keeping = asyncio.create_task(kept_alive(operator))
+    supervisor = asyncio.create_task(supervise_operator(operator))
     try:
         await operator.start()
         training = {"steps": 1_000_000, "data": {"path": str(tmp_path / "tokens")}, "eval": {"everySteps": 0}}
@@ -56,7 +58,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         )
         await job.has_pods("tiny-0-0", "tiny-1-1")
         pods.start()
-        stays, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]
+        survivor, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]
         await eventually("a checkpoint is in S3", lambda: list(s3.bucket_path.rglob("manifests/*.json")))
         s3.stop()
         in_s3, _ = newest(s3)
@@ -68,9 +70,11 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
                 break
             send(signal.SIGCONT)  # A snapshot can exist just before the rank logs it.
             await eventually("rank 1 logs the snapshot", partial(records, "checkpoint", rank=1, step=saved.step))
-        copy = MemoryTier(stays.memory / "replicas" / "rank-00001", 1, 2)
-        await eventually("the peer has a replica", lambda: saved in {held.checkpoint for held in copy.list_snapshots()})
-        await eventually("rank 0 has the snapshot", lambda: saved in stays.in_memory(0))
+        copy = MemoryTier(survivor.memory / "replicas" / "rank-00001", 1, 2)
+        await eventually(
+            "the peer has a replica", lambda: saved in {snapshot.checkpoint for snapshot in copy.list_snapshots()}
+        )
+        await eventually("rank 0 has the snapshot", lambda: saved in survivor.in_memory(0))
         await eventually("rank 0 logs the snapshot", partial(records, "checkpoint", rank=0, step=saved.step))
 
         pods.lose("tiny-1-1")
@@ -81,10 +85,10 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         assert status["checkpoints"]["restored"] == {"step": saved.step, "attempt": saved.attempt}
         assert status["failureHistory"][-1]["tier"] == "peer"
         (start,) = await eventually("the ranks have restored", lambda: records("start", attempt=2, rank=0))
-        written = [int(one["parameters_digest"], 16) for one in records("checkpoint", attempt=1, step=saved.step)]
+        written = [int(record["parameters_digest"], 16) for record in records("checkpoint", attempt=1, step=saved.step)]
         assert len(written) == 2 and start["parameters_digest"] == f"{sum(written) % 2**64:016x}"
     finally:
-        keeping.cancel()
+        supervisor.cancel()
         pods.stop()
         s3.stop()
         print(pods.log())

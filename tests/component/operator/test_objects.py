@@ -70,8 +70,8 @@ def test_pod_without_controller_has_no_owner() -> None:
 
 def test_waiting_reason_is_parsed() -> None:
     waiting = {"waiting": {"reason": "ImagePullBackOff", "message": "Back-off pulling image x"}}
-    seen = parse_pod(pod(status={"containerStatuses": [container("side"), container(state=waiting)]})).pod
-    assert (seen.waiting_reason, seen.waiting_message) == ("ImagePullBackOff", "Back-off pulling image x")
+    parsed = parse_pod(pod(status={"containerStatuses": [container("side"), container(state=waiting)]})).pod
+    assert (parsed.waiting_reason, parsed.waiting_message) == ("ImagePullBackOff", "Back-off pulling image x")
     init = {"waiting": {"reason": "ErrImagePull", "message": "no such image"}}
     initializing = {"waiting": {"reason": "PodInitializing"}}
     statuses = {
@@ -100,11 +100,11 @@ def test_disruption_reason_is_parsed() -> None:
 
 def test_container_termination_is_parsed() -> None:
     ended = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "message": ""}}
-    seen = parse_pod(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
-    assert seen.exit_message == "OOMKilled, exit code 137" and seen.oom_killed and seen.restarts == 3
-    spoken = {"terminated": {"exitCode": 2, "reason": "Error", "message": "no such file\n"}}
-    seen = parse_pod(pod(status={"containerStatuses": [container(state=spoken, lastState=ended)]})).pod
-    assert seen.exit_message == "Error, exit code 2: no such file", "the latest termination is used"
+    parsed = parse_pod(pod(status={"containerStatuses": [container(restartCount=3, lastState=ended)]})).pod
+    assert parsed.exit_message == "OOMKilled, exit code 137" and parsed.oom_killed and parsed.restarts == 3
+    with_message = {"terminated": {"exitCode": 2, "reason": "Error", "message": "no such file\n"}}
+    parsed = parse_pod(pod(status={"containerStatuses": [container(state=with_message, lastState=ended)]})).pod
+    assert parsed.exit_message == "Error, exit code 2: no such file", "the latest termination is used"
     for code, state, done in ((0, "state", True), (2, "state", False), (0, "lastState", False)):
         statuses = [container("side"), container() | {state: {"terminated": {"exitCode": code}}}]
         assert parse_pod(pod(status={"containerStatuses": statuses})).pod.done is done
@@ -132,8 +132,8 @@ def test_node_traits_include_permanent_taints_and_devices() -> None:
     body = msgspec.json.decode(node("True", pressure, gpu))
     body["spec"]["unschedulable"] = True
     body["status"]["allocatable"] = {"cpu": "8", "nvidia.com/gpu": "8", "rdma/hca": "1"}
-    found = parse_node(msgspec.json.encode(body)).node
-    assert found.traits == ("gpu:NoSchedule", "nvidia.com/gpu", "rdma/hca") and found.cordoned
+    parsed = parse_node(msgspec.json.encode(body)).node
+    assert parsed.traits == ("gpu:NoSchedule", "nvidia.com/gpu", "rdma/hca") and parsed.cordoned
     plain = parse_node(node("True")).node
     assert plain.traits == () and not plain.cordoned
 
@@ -146,7 +146,7 @@ def test_node_taints() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "goes"),
+    ("key", "terminating"),
     [
         ("ToBeDeletedByClusterAutoscaler", True),
         ("karpenter.sh/disrupted", True),
@@ -162,6 +162,6 @@ def test_node_taints() -> None:
         ("aws-node-termination-handler/rebalance-recommendation", False),
     ],
 )
-def test_termination_taints_are_not_node_traits(key: str, goes: bool) -> None:
-    found = parse_node(node("True", {"key": key, "effect": "NoSchedule"})).node
-    assert (found.termination_taint, found.traits) == ((key, ()) if goes else ("", (f"{key}:NoSchedule",)))
+def test_termination_taints_are_not_node_traits(key: str, terminating: bool) -> None:
+    parsed = parse_node(node("True", {"key": key, "effect": "NoSchedule"})).node
+    assert (parsed.termination_taint, parsed.traits) == ((key, ()) if terminating else ("", (f"{key}:NoSchedule",)))

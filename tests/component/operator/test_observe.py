@@ -36,14 +36,14 @@ class Sources:
 
     body: dict[str, Any] = field(default_factory=lambda: job_body("u", 5))
     agents: dict[str, Agent] = field(default_factory=dict)
-    living: list[str] = field(default_factory=list)
+    existing: list[str] = field(default_factory=list)
     """A job list returns these UIDs."""
     lists: int = 0
     live_pods: dict[str, PodRecord] = field(default_factory=dict)
-    obstacles: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
+    creation_errors: CreationErrors = field(default_factory=lambda: CreationErrors(lambda: 0.0))
     warnings: tuple[PodEvent, ...] = ()
     events_error: KubeError | None = None
-    asked: list[str] = field(default_factory=list)
+    event_reads: list[str] = field(default_factory=list)
     """The observer fetched the events of the pods with these UIDs."""
     now: float = 0.0
 
@@ -62,7 +62,7 @@ class Sources:
             list_jobs=self.list_jobs,
             read_pod=self.read_pod,
             pod_events=self.pod_events,
-            creation_errors=self.obstacles,
+            creation_errors=self.creation_errors,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
             max_correlated_backoff_seconds=120,
@@ -74,7 +74,7 @@ class Sources:
 
     async def list_jobs(self) -> tuple[int, tuple[JobKey, ...]]:
         self.lists += 1
-        return 9, tuple(JobKey(namespace="x", name=uid, uid=uid, resource_version="1") for uid in self.living)
+        return 9, tuple(JobKey(namespace="x", name=uid, uid=uid, resource_version="1") for uid in self.existing)
 
     async def read_pod(self, namespace: str, name: str) -> PodRecord:
         if name not in self.live_pods:
@@ -82,7 +82,7 @@ class Sources:
         return self.live_pods[name]
 
     async def pod_events(self, namespace: str, uid: str) -> tuple[PodEvent, ...]:
-        self.asked.append(uid)
+        self.event_reads.append(uid)
         if self.events_error is not None:
             raise self.events_error
         return self.warnings
@@ -97,10 +97,10 @@ class Sources:
         uid = f"uid-{name}"
         self.agents[uid] = Agent(pod_uid=uid, report=report, connected=True, heartbeat_age_seconds=0.5)
 
-    async def seen(self) -> Observation:
-        found = await self.observe("u")
-        assert found is not None
-        return found
+    async def collect(self) -> Observation:
+        observation = await self.observe("u")
+        assert observation is not None
+        return observation
 
 
 def owned(uid: str = "former", cluster: str = "here") -> RunState:
@@ -115,9 +115,9 @@ async def test_world_contains_the_pods_agents_and_nodes_of_the_job() -> None:
     sources.agent("stranger")
     sources.nodes.update_from_watch(NodeRecord(uid="n", version=1, node=Node(name="n1", ready=True, unreachable=False)))
     sources.nodes.update_from_watch(NodeRecord(uid="m", version=1, node=Node(name="n2", ready=True, unreachable=False)))
-    found = await sources.seen()
-    world = found.world
-    assert found.version == "5" and not found.unreadable
+    observation = await sources.collect()
+    world = observation.world
+    assert observation.version == "5" and not observation.unreadable
     assert [pod.name for pod in world.pods] == ["tiny-0-0", "tiny-1-1"]
     assert set(world.agents) == {"uid-tiny-0-0"}, "only agents of pods that are this job's"
     assert set(world.nodes) == {"n1"}
@@ -136,7 +136,7 @@ async def test_terminating_excluded_node_is_still_observed() -> None:
     for name in ("n1", "n2"):
         node = Node(name=name, ready=True, unreachable=False, cordoned=True)
         sources.nodes.update_from_watch(NodeRecord(uid=name, version=1, node=node))
-    assert set((await sources.seen()).world.nodes) == {"n1"}
+    assert set((await sources.collect()).world.nodes) == {"n1"}
 
 
 async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> None:
@@ -160,7 +160,7 @@ async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> No
             node = replace(Node(name=name, ready=True, unreachable=False), **state)
             sources.nodes.update_from_watch(NodeRecord(uid=name, version=1, node=node))
         sources.agent("tiny-0-0", gpu_faults=faults)
-        return set((await sources.seen()).world.free_nodes)
+        return set((await sources.collect()).world.free_nodes)
 
     def failure(minutes_ago: float) -> dict[str, Any]:
         at = timestamp(NOW - timedelta(minutes=minutes_ago))
@@ -178,7 +178,7 @@ async def test_pods_with_another_owner_are_not_adopted() -> None:
     sources.pod("tiny-1-1", owner="", slot=1)
     sources.pod("other-0-0", owner="old", job="other")
     sources.pod("tiny-x", slot=NO_SLOT)
-    world = (await sources.seen()).world
+    world = (await sources.collect()).world
     assert world.pods == () and world.foreign_pods == ("tiny-0-0", "tiny-1-1")
 
 
@@ -188,7 +188,7 @@ async def test_pod_with_a_forged_owner_is_ignored(namespace: str, incarnation: i
     genuine = sources.pod("tiny-0-0")
     sources.pod("forged", incarnation=incarnation, metadata={"namespace": namespace})
     sources.agent("forged")
-    world = (await sources.seen()).world
+    world = (await sources.collect()).world
     assert (world.pods, world.agents, world.foreign_pods) == ((genuine.pod,), {}, ())
 
 
@@ -203,8 +203,8 @@ async def test_conflicting_pod_on_a_lost_node_does_not_block_the_job() -> None:
         sources.pod(f"tiny-{node}", owner="old", spec={"nodeName": node}, metadata=ending)
         taken = pod_body(f"taken-{node}", owner="x", job="x", spec={"nodeName": node}, metadata=ending)
         sources.live_pods[f"taken-{node}"] = parse_pod(msgspec.json.encode(taken))
-        sources.obstacles.record_name_conflict("u", f"taken-{node}")
-    assert (await sources.seen()).world.foreign_pods == ("taken-well", "tiny-well")
+        sources.creation_errors.record_name_conflict("u", f"taken-{node}")
+    assert (await sources.collect()).world.foreign_pods == ("taken-well", "tiny-well")
 
 
 async def test_finished_conflicting_pod_does_not_block_the_job() -> None:
@@ -212,80 +212,80 @@ async def test_finished_conflicting_pod_does_not_block_the_job() -> None:
     sources = Sources()
     for phase in ("Succeeded", "Failed"):
         sources.pod(f"tiny-{phase.lower()}", owner="old", status={"phase": phase})
-    assert (await sources.seen()).world.foreign_pods == ()
+    assert (await sources.collect()).world.foreign_pods == ()
 
 
 async def test_name_conflict_is_tracked_until_the_pod_is_deleted() -> None:
     sources = Sources()
     stranger = parse_pod(msgspec.json.encode(pod_body("tiny-0-0", owner="x", job="unlabelled")))
     sources.live_pods["tiny-0-0"] = stranger
-    sources.obstacles.record_name_conflict("u", "tiny-0-0")
-    assert (await sources.seen()).world.foreign_pods == ("tiny-0-0",)
-    assert (await sources.seen()).world.foreign_pods == ("tiny-0-0",)
+    sources.creation_errors.record_name_conflict("u", "tiny-0-0")
+    assert (await sources.collect()).world.foreign_pods == ("tiny-0-0",)
+    assert (await sources.collect()).world.foreign_pods == ("tiny-0-0",)
     del sources.live_pods["tiny-0-0"]
-    assert (await sources.seen()).world.foreign_pods == ()
+    assert (await sources.collect()).world.foreign_pods == ()
     sources.live_pods["tiny-0-0"] = stranger
-    assert (await sources.seen()).world.foreign_pods == (), "a cleared conflict is not rechecked"
+    assert (await sources.collect()).world.foreign_pods == (), "a cleared conflict is not rechecked"
 
 
 async def test_world_includes_the_pod_rejection() -> None:
     sources = Sources()
-    sources.obstacles.set_rejection("u", "exceeded quota")
-    assert (await sources.seen()).world.pod_rejection == "exceeded quota"
+    sources.creation_errors.set_rejection("u", "exceeded quota")
+    assert (await sources.collect()).world.pod_rejection == "exceeded quota"
 
 
 class TestOwner:
     """Slot 0 reports the run's owner, and the observer asks the API server whether that job still exists."""
 
-    @pytest.mark.parametrize(("living", "alive"), [(["former"], True), (["somebody"], False)])
-    async def test_a_former_owner_is_looked_up(self, living: list[str], alive: bool) -> None:
-        sources = Sources(living=living)
+    @pytest.mark.parametrize(("existing", "alive"), [(["former"], True), (["somebody"], False)])
+    async def test_a_former_owner_is_looked_up(self, existing: list[str], alive: bool) -> None:
+        sources = Sources(existing=existing)
         sources.pod("tiny-0-0")
         sources.agent("tiny-0-0", run=owned())
-        assert (await sources.seen()).world.owner_alive is alive and sources.lists == 1
+        assert (await sources.collect()).world.owner_alive is alive and sources.lists == 1
 
     @pytest.mark.parametrize("run", [None, owned("u"), owned(cluster="elsewhere"), RunState(store=StoreState.OK)])
     async def test_no_lookup_without_another_owner_in_this_cluster(self, run: RunState | None) -> None:
         sources = Sources()
         sources.pod("tiny-0-0")
         sources.agent("tiny-0-0", run=run)
-        assert (await sources.seen()).world.owner_alive is None and sources.lists == 0
+        assert (await sources.collect()).world.owner_alive is None and sources.lists == 0
 
     async def test_changing_owners_cause_one_lookup_until_the_job_is_forgotten(self) -> None:
         sources = Sources()
         sources.pod("tiny-0-0")
         for uid, alive in (("first", False), ("second", None), ("third", None)):
             sources.agent("tiny-0-0", run=owned(uid))
-            assert (await sources.seen()).world.owner_alive is alive and sources.lists == 1
+            assert (await sources.collect()).world.owner_alive is alive and sources.lists == 1
         sources.observe.forget("u")
-        assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
+        assert (await sources.collect()).world.owner_alive is False and sources.lists == 2
 
     async def test_only_slot_zero_reports_the_owner(self) -> None:
         sources = Sources()
         sources.pod("tiny-1-1", slot=1)
         sources.agent("tiny-1-1", run=owned())
-        assert (await sources.seen()).world.owner_alive is None
+        assert (await sources.collect()).world.owner_alive is None
 
     async def test_only_an_existing_owner_is_rechecked(self) -> None:
-        sources = Sources(living=["former"])
+        sources = Sources(existing=["former"])
         sources.pod("tiny-0-0")
         sources.agent("tiny-0-0", run=owned())
-        await sources.seen()
-        sources.living = []
+        await sources.collect()
+        sources.existing = []
         sources.now = OWNER_TTL_SECONDS - 1
-        assert (await sources.seen()).world.owner_alive is True and sources.lists == 1
+        assert (await sources.collect()).world.owner_alive is True and sources.lists == 1
         sources.now = OWNER_TTL_SECONDS + 1
-        assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
+        assert (await sources.collect()).world.owner_alive is False and sources.lists == 2
         sources.now = 1e6
-        assert (await sources.seen()).world.owner_alive is False and sources.lists == 2
+        assert (await sources.collect()).world.owner_alive is False and sources.lists == 2
 
 
-class TestHeldUp:
+class TestStartupWarnings:
     """Only a pod's events explain why it is stuck in ContainerCreating."""
 
-    def waiting(self, seconds: float = EVENT_POLL_SECONDS + 1, waits: str = "ContainerCreating") -> Sources:
+    def waiting(self, seconds: float = EVENT_POLL_SECONDS + 1, waiting_reason: str = "ContainerCreating") -> Sources:
         sources = Sources()
-        container = {"name": "trainer", "state": {"waiting": {"reason": waits}}}
+        container = {"name": "trainer", "state": {"waiting": {"reason": waiting_reason}}}
         sources.pod(
             "tiny-0-0",
             metadata={"creationTimestamp": (NOW - timedelta(seconds=seconds)).isoformat()},
@@ -308,57 +308,61 @@ class TestHeldUp:
         sources = self.waiting()
         pulls = PodEvent(reason="Pulling", message="a large image", last_timestamp=NOW - timedelta(seconds=50))
         sources.warnings = (self.warning("NetworkNotReady", "cni", 51), pulls)
-        assert (await sources.seen()).world.startup_warnings == {}
+        assert (await sources.collect()).world.startup_warnings == {}
 
     async def test_latest_warning_is_cached_and_refreshed(self) -> None:
         sources = self.waiting()
         for _ in range(2):
-            assert (await sources.seen()).world.startup_warnings == {"uid-tiny-0-0": "FailedMount: no configmap helo"}
-        assert sources.asked == ["uid-tiny-0-0"]
+            assert (await sources.collect()).world.startup_warnings == {
+                "uid-tiny-0-0": "FailedMount: no configmap helo"
+            }
+        assert sources.event_reads == ["uid-tiny-0-0"]
         sources.now, sources.warnings = EVENT_POLL_SECONDS + 1, ()
-        assert (await sources.seen()).world.startup_warnings == {}
+        assert (await sources.collect()).world.startup_warnings == {}
 
     async def test_event_list_error_does_not_block_planning(self) -> None:
         sources = self.waiting()
         sources.events_error = Unavailable("GET /events: 429")
         for _ in range(2):
-            assert (await sources.seen()).world.startup_warnings == {}
-        assert sources.asked == ["uid-tiny-0-0"], "the retry waits for the poll interval"
+            assert (await sources.collect()).world.startup_warnings == {}
+        assert sources.event_reads == ["uid-tiny-0-0"], "the retry waits for the poll interval"
 
     async def test_events_of_a_deleted_job_are_dropped(self) -> None:
         sources = self.waiting()
-        await sources.seen()
+        await sources.collect()
         sources.observe.forget("u")
         sources.warnings = ()
-        assert (await sources.seen()).world.startup_warnings == {}
+        assert (await sources.collect()).world.startup_warnings == {}
 
     async def test_expired_warning_is_ignored(self) -> None:
         sources = self.waiting()
         sources.warnings = (self.warning("FailedMount", "long ago", WARNING_TTL_SECONDS + 1),)
-        assert (await sources.seen()).world.startup_warnings == {}
+        assert (await sources.collect()).world.startup_warnings == {}
 
-    @pytest.mark.parametrize(("seconds", "waits"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])
-    async def test_events_are_not_fetched_for_new_pods_or_known_causes(self, seconds: float, waits: str) -> None:
-        sources = self.waiting(seconds, waits)
-        assert (await sources.seen()).world.startup_warnings == {} and sources.asked == []
+    @pytest.mark.parametrize(("seconds", "waiting_reason"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])
+    async def test_events_are_not_fetched_for_new_pods_or_known_causes(
+        self, seconds: float, waiting_reason: str
+    ) -> None:
+        sources = self.waiting(seconds, waiting_reason)
+        assert (await sources.collect()).world.startup_warnings == {} and sources.event_reads == []
 
 
 class TestUnreadable:
     async def test_invalid_spec_of_a_new_job_reaches_the_planner(self) -> None:
         sources = Sources(job_body("u", 5, nodes="many"))
-        found = await sources.seen()
-        assert found.unreadable == "" and found.world.job.problems
+        observation = await sources.collect()
+        assert observation.unreadable == "" and observation.world.job.problems
 
     async def test_started_job_with_an_invalid_spec_is_skipped(self) -> None:
         running = Sources(job_body("u", 5, nodes="many", status={"attempt": 1}))
-        assert "spec.nodes" in (await running.seen()).unreadable
+        assert "spec.nodes" in (await running.collect()).unreadable
         with_pods = Sources(job_body("u", 5, nodes="many"))
         with_pods.pod("tiny-0-0")
-        assert "spec.nodes" in (await with_pods.seen()).unreadable
+        assert "spec.nodes" in (await with_pods.collect()).unreadable
 
     async def test_job_with_an_invalid_status_is_always_skipped(self) -> None:
         sources = Sources(job_body("u", 5, status={"attempt": "four"}))
-        assert "status.attempt" in (await sources.seen()).unreadable
+        assert "status.attempt" in (await sources.collect()).unreadable
 
 
 async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
@@ -372,7 +376,7 @@ async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
     }
     running = {"state": "Running", "attempt": 1, "highestStep": 1}
     backoff = {"since": "2026-11-29T23:59:30Z", "until": "2026-11-30T00:01:00Z", "message": "x"}
-    for number, told in enumerate(
+    for number, status in enumerate(
         (
             running,
             running | {"failureHistory": [failed]},
@@ -384,9 +388,9 @@ async def test_only_recent_failures_in_the_same_namespace_are_counted() -> None:
             {"state": "Failed", "attempt": 1, "failureHistory": [failed]},
         )
     ):
-        sources.jobs.update(job_body(f"other-{number}", 5, f"other-{number}", status=told))
-        foreign = job_body(f"foreign-{number}", 5, f"foreign-{number}", status=told)
+        sources.jobs.update(job_body(f"other-{number}", 5, f"other-{number}", status=status))
+        foreign = job_body(f"foreign-{number}", 5, f"foreign-{number}", status=status)
         foreign["metadata"]["namespace"] = "other-team"
         sources.jobs.update(foreign)
-    world = (await sources.seen()).world
+    world = (await sources.collect()).world
     assert (world.namespace_health, world.max_correlated_backoff_seconds) == (NamespaceHealth(jobs=7, failing=2), 120)

@@ -29,14 +29,14 @@ LABEL = "ciuic.io/watchdog"
 
 
 def body(meta: dict[str, Any] | None = None, status: dict[str, Any] | None = None, **spec: Any) -> dict[str, Any]:
-    made = copy.deepcopy(BODY)
-    made["metadata"] |= meta or {}
-    made["spec"] |= spec
+    result = copy.deepcopy(BODY)
+    result["metadata"] |= meta or {}
+    result["spec"] |= spec
     if spec.get("command"):
-        del made["spec"]["training"]
+        del result["spec"]["training"]
     if status is not None:
-        made["status"] = status
-    return made
+        result["status"] = status
+    return result
 
 
 def test_metadata_and_status_are_parsed() -> None:
@@ -56,8 +56,8 @@ def test_metadata_and_status_are_parsed() -> None:
 )
 def test_s3_inputs_require_a_checkpoint_path(reads: dict[str, Any]) -> None:
     fields: dict[str, Any] = {"training": {"steps": 10, **reads}, "cache": {}}
-    ((reason, sentence),) = parse(body(**fields)).job.problems
-    assert reason is Reason.INVALID_SPEC and "set checkpoint.path" in sentence
+    ((reason, message),) = parse(body(**fields)).job.problems
+    assert reason is Reason.INVALID_SPEC and "set checkpoint.path" in message
     assert not parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, **fields)).job.problems
 
 
@@ -87,7 +87,7 @@ def test_checkpoint_path_annotation_and_default_run_are_applied() -> None:
 
 
 @pytest.mark.parametrize(
-    ("meta", "spec", "words"),
+    ("meta", "spec", "fragments"),
     [
         ({ANNOTATION: "s3://other/x"}, {"checkpoint": {"path": "s3://my-bucket/x"}}, ["s3://other/x", "equal"]),
         ({ANNOTATION: "my-bucket/x"}, {}, ["my-bucket/x", "s3://my-bucket/deepseek-ckpts"]),
@@ -97,18 +97,18 @@ def test_checkpoint_path_annotation_and_default_run_are_applied() -> None:
         ({ANNOTATION: "s3://my-bucket/x"}, {"command": ["python", "x.py"]}, [ANNOTATION, "sizeLimit"]),
     ],
 )
-def test_invalid_annotations_are_reported(meta: dict[str, str], spec: dict[str, Any], words: list[str]) -> None:
+def test_invalid_annotations_are_reported(meta: dict[str, str], spec: dict[str, Any], fragments: list[str]) -> None:
     job = parse(body({"annotations": meta}, **spec)).job
-    ((reason, sentence),) = job.problems
-    assert reason is Reason.INVALID_SPEC and all(word in sentence for word in words)
+    ((reason, message),) = job.problems
+    assert reason is Reason.INVALID_SPEC and all(fragment in message for fragment in fragments)
 
 
 def test_invalid_log_pattern_does_not_make_the_spec_unreadable() -> None:
     rules = [{"name": "x", "pattern": "a{,99999999999}"}, {"name": "y", "pattern": "fine"}]
     parsed = parse(body(watchdog={"logRules": rules}))
-    ((reason, sentence),) = parsed.job.problems
+    ((reason, message),) = parsed.job.problems
     assert reason is Reason.INVALID_SPEC and not parsed.spec_unreadable
-    assert sentence.startswith("watchdog.logRules[].pattern of rule x is a{,99999999999}, which is not"), sentence
+    assert message.startswith("watchdog.logRules[].pattern of rule x is a{,99999999999}, which is not"), message
     assert next(rule.name for rule in get_active_rules(parsed.job)) == "y"
 
 
@@ -142,7 +142,7 @@ def test_watchdog_is_enabled_by_label_or_spec(label: str | None, block: bool, on
 
 
 @pytest.mark.parametrize(
-    ("spec", "words"),
+    ("spec", "fragments"),
     [
         ({"nodes": "many"}, ["spec.nodes", "'many'", "integer", "apply the job again"]),
         ({"accelerator": "abacus"}, ["spec.accelerator", "'abacus'", "nvidia"]),
@@ -152,20 +152,20 @@ def test_watchdog_is_enabled_by_label_or_spec(label: str | None, block: bool, on
         ({"nodes": "many", "accelerator": "abacus"}, ["and 1 more"]),
     ],
 )
-def test_unreadable_spec_is_reported_in_one_line(spec: dict[str, Any], words: list[str]) -> None:
+def test_unreadable_spec_is_reported_in_one_line(spec: dict[str, Any], fragments: list[str]) -> None:
     parsed = parse(body(**spec))
-    ((reason, sentence),) = parsed.job.problems
-    assert reason is Reason.INVALID_SPEC and sentence == parsed.spec_unreadable and "\n" not in sentence
-    assert all(word in sentence for word in words), sentence
+    ((reason, message),) = parsed.job.problems
+    assert reason is Reason.INVALID_SPEC and message == parsed.spec_unreadable and "\n" not in message
+    assert all(fragment in message for fragment in fragments), message
     assert parsed.job.spec == PLACEHOLDER and not parsed.status_unreadable
 
 
 def test_missing_spec_is_reported() -> None:
-    made = body()
-    del made["spec"]["nodes"]
-    assert parse(made).spec_unreadable == "spec.nodes is missing; add it and apply the job again"
-    del made["spec"]
-    assert parse(made).spec_unreadable
+    result = body()
+    del result["spec"]["nodes"]
+    assert parse(result).spec_unreadable == "spec.nodes is missing; add it and apply the job again"
+    del result["spec"]
+    assert parse(result).spec_unreadable
 
 
 @pytest.mark.parametrize("status", [{"attempt": "four"}, {"fromTheFuture": 1}])

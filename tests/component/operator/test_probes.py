@@ -15,10 +15,10 @@ from tests.support import builders
 
 @pytest.fixture
 async def probes() -> AsyncIterator[tuple[Probes, str]]:
-    one = Probes(Metrics())
-    port = await one.start(0, "127.0.0.1")
-    yield one, f"http://127.0.0.1:{port}"
-    await one.stop()
+    server = Probes(Metrics())
+    port = await server.start(0, "127.0.0.1")
+    yield server, f"http://127.0.0.1:{port}"
+    await server.stop()
 
 
 async def get(url: str) -> tuple[int, str]:
@@ -27,21 +27,21 @@ async def get(url: str) -> tuple[int, str]:
 
 
 async def test_waiting_for_the_lease_is_alive_but_not_ready(probes: tuple[Probes, str]) -> None:
-    one, url = probes
+    server, url = probes
     assert (await get(f"{url}/healthz"))[0] == 200
     assert (await get(f"{url}/readyz"))[0] == 503
-    one.set_ready(True)
+    server.set_ready(True)
     assert (await get(f"{url}/readyz"))[0] == 200
 
 
 async def test_stalled_watch_fails_the_liveness_probe(probes: tuple[Probes, str]) -> None:
-    one, url = probes
+    server, url = probes
     age = [STALL_TIMEOUT_SECONDS]
-    one.set_liveness_checks({"watch of pods": make_progress_check(lambda: age[0]), "lease": lambda: ""})
+    server.set_liveness_checks({"watch of pods": make_progress_check(lambda: age[0]), "lease": lambda: ""})
     assert await get(f"{url}/healthz") == (200, "ok")
     age[0] += 1
     assert await get(f"{url}/healthz") == (503, "watch of pods: no progress for 301 s")
-    one.set_liveness_checks({"lease": lambda: "not held"})
+    server.set_liveness_checks({"lease": lambda: "not held"})
     assert await get(f"{url}/healthz") == (503, "lease: not held")
 
 

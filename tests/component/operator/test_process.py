@@ -37,8 +37,8 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
     for agent in job.agents.values():
         attempts = [directive.attempt for directive in agent.told]
         assert attempts == sorted(attempts) and agent.attempt == 2
-    told = {"CreatingPods", "Training", "RankKilled"}
-    await eventually("events follow", lambda: told <= {reason for reason, _ in job.events()})
+    recorded = {"CreatingPods", "Training", "RankKilled"}
+    await eventually("events follow", lambda: recorded <= {reason for reason, _ in job.events()})
     events = job.events()
     assert len(events) == len(set(events))
     code, metrics = operator.fetch("/metrics")
@@ -54,9 +54,9 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
 async def test_operator_restart_does_not_affect_a_running_job(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     await job.runs()
-    before, told = job.uids(), {name: len(agent.told) for name, agent in job.agents.items()}
-    for step, way in ((7, operator.kill), (9, operator.stop)):
-        await way()
+    before, recorded = job.uids(), {name: len(agent.told) for name, agent in job.agents.items()}
+    for step, terminate in ((7, operator.kill), (9, operator.stop)):
+        await terminate()
         for agent in job.agents.values():
             agent.step = step
         await operator.start()
@@ -66,7 +66,7 @@ async def test_operator_restart_does_not_affect_a_running_job(operator: Operator
     assert job.uids() == before
     for name, agent in job.agents.items():
         assert agent.state is AgentState.RUNNING
-        assert all(directive.run and directive.attempt == 1 for directive in agent.told[told[name] :])
+        assert all(directive.run and directive.attempt == 1 for directive in agent.told[recorded[name] :])
     # kubectl only accepts conditions of the current generation.
     edit = '{"spec": {"runPolicy": {"activeDeadlineSeconds": 86400}}}'
     await asyncio.to_thread(job.kubectl, "patch", "dsj/tiny", "--type=merge", "-p", edit)
@@ -140,21 +140,21 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
             lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],
         )
 
-        def told() -> list[tuple[str, int]]:
+        def recorded() -> list[tuple[str, int]]:
             """Return the distinct alerts received. A slow response can cause an alert to be sent twice."""
             alerts = [alert for got in chat.got[before:] for alert in got.body["alerts"]]
             return list(dict.fromkeys((alert["kind"], alert["attempt"]) for alert in alerts))
 
         before = 0
         job.agents["tiny-1-1"].lose_rank()
-        await eventually("both alerts arrive", lambda: told() == [("Restarting", 2), ("Recovered", 2)])
+        await eventually("both alerts arrive", lambda: recorded() == [("Restarting", 2), ("Recovered", 2)])
         await operator.stop()
         before = len(chat.got)
         await operator.start(**settings)
         job.agents["tiny-0-0"].lose_rank()
-        await eventually("two more", lambda: len(told()) == 2)
+        await eventually("two more", lambda: len(recorded()) == 2)
         await operator.stop()
-        assert told() == [("Restarting", 3), ("Recovered", 3)]
+        assert recorded() == [("Restarting", 3), ("Recovered", 3)]
         assert chat.got[0].body["alerts"][0]["rank"] == 1 and {got.path for got in chat.got} == {
             "/hook/0123456789abcdef"
         }
@@ -248,13 +248,13 @@ async def test_rejected_pods_are_reported_and_retried(operator: OperatorProcess,
     status = await job.has("the rejection is reported", reason="PodConfigError", state="Pending")
     assert "maximum memory" in status["message"] and "tiny-0-" not in status["message"]
 
-    def said() -> int:
+    def count_rejection_events() -> int:
         return [reason for reason, _ in job.events()].count("PodConfigError")
 
-    await eventually("an event follows", said)
+    await eventually("an event follows", count_rejection_events)
     job.kubectl("delete", "limitrange", "tight")
     await eventually("pods", lambda: len(job.pods()) == 2, pause=0.2)
-    assert said() <= 2, "both pods at once, or one after the other"
+    assert count_rejection_events() <= 2, "both pods at once, or one after the other"
     await job.has("startup continues", reason="WaitingForPods")
 
 
@@ -336,8 +336,8 @@ class TestLease:
     ) -> None:
         await operator.start()
         await job.runs()
-        second_place = {"CIUIC_RELEASE_NAMESPACE": "elsewhere", "CIUIC_POD_UID": "another"}
-        with operator_process(account, tmp_path / "second", **second_place) as second:
+        other_release = {"CIUIC_RELEASE_NAMESPACE": "elsewhere", "CIUIC_POD_UID": "another"}
+        with operator_process(account, tmp_path / "second", **other_release) as second:
             second.launch()
             assert await second.ended() == 3
             assert f"release {RELEASE_NAMESPACE}/deepseekjob is already running in this cluster" in second.log
@@ -392,8 +392,8 @@ class TestLease:
 
 async def test_ca_survives_an_operator_restart(operator: OperatorProcess, api: ApiServer) -> None:
     await operator.start()
-    made = api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE)
-    assert "ownerReferences" not in made["metadata"]
+    secret = api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE)
+    assert "ownerReferences" not in secret["metadata"]
     await operator.stop()
     await operator.start()
-    assert api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE) == made
+    assert api.get("secret", "deepseekjob-hub-ca", "-n", RELEASE_NAMESPACE) == secret

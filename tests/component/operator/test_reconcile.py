@@ -85,12 +85,12 @@ class Harness:
     async def create_event(self, namespace: str, body: dict[str, Any]) -> None:
         self.events.append(body)
 
-    async def passed(self, times: int) -> None:
+    async def expect_passes(self, times: int) -> None:
         await eventually(f"{times} passes", lambda: len(self.passes) >= times)
-        await self.settled()
+        await self.wait_until_idle()
         assert len(self.passes) == times, f"{len(self.passes)} passes"
 
-    async def settled(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Yield to the event loop until the reconcile loops are idle."""
         for _ in range(20):
             await asyncio.sleep(0)
@@ -98,47 +98,47 @@ class Harness:
 
 @pytest.fixture
 async def harness() -> AsyncIterator[Harness]:
-    made = Harness()
-    sending = asyncio.create_task(made.sender.run())
-    yield made
+    instance = Harness()
+    sending = asyncio.create_task(instance.sender.run())
+    yield instance
     sending.cancel()
-    await made.reconciler.stop(1.0)
+    await instance.reconciler.stop(1.0)
 
 
 async def test_only_new_versions_and_wakes_trigger_a_reconcile(harness: Harness) -> None:
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     harness.reconciler.on_job_updated(job_body("u", 4), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.on_job_updated(job_body("u", 6), from_stream=True)
-    await harness.passed(2)
+    await harness.expect_passes(2)
     harness.reconciler.wake("u")
-    await harness.passed(3)
+    await harness.expect_passes(3)
     harness.reconciler.wake("nobody")
 
 
 async def test_job_is_reconciled_again_after_the_requested_delay(harness: Harness) -> None:
     harness.results = [0.0, 0.01, 0.0]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(4)
+    await harness.expect_passes(4)
 
 
 async def test_a_wake_during_a_pass_is_not_lost(harness: Harness) -> None:
     harness.hold = asyncio.Event()
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.wake("u")
     harness.hold.set()
-    await harness.passed(2)
+    await harness.expect_passes(2)
 
 
 async def test_a_deleted_job_is_forgotten_and_its_loop_ends(harness: Harness) -> None:
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.on_job_deleted("u")
     harness.reconciler.wake("u")
-    await harness.passed(1)
+    await harness.expect_passes(1)
     assert harness.forgotten == ["u"] and harness.jobs.get("u") is None and not harness.reconciler.find_stuck_jobs(0.0)
 
 
@@ -146,9 +146,9 @@ async def test_conflict_refetches_the_job_and_replans(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("u", 9, status={"attempt": 3})
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(2)
-    found = harness.jobs.get("u")
-    assert found is not None and found.version == "9"
+    await harness.expect_passes(2)
+    cached = harness.jobs.get("u")
+    assert cached is not None and cached.version == "9"
     assert "deepseekjob_status_conflicts_total 1.0" in harness.metrics.text().decode()
 
 
@@ -157,14 +157,14 @@ async def test_a_conflict_over_a_deleted_job_ends_its_loop(harness: Harness) -> 
     harness.live = NotFound("gone")
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("forgotten", lambda: harness.forgotten == ["u"])
-    await harness.passed(1)
+    await harness.expect_passes(1)
 
 
 async def test_conflict_with_a_recreated_job_reconciles_the_new_job(harness: Harness) -> None:
     harness.results = [Conflict("modified")]
     harness.live = job_body("new", 9)
     harness.reconciler.on_job_updated(job_body("old", 5), from_stream=True)
-    await harness.passed(2)
+    await harness.expect_passes(2)
     assert harness.passes == ["old", "new"] and harness.forgotten == ["old"]
 
 
@@ -174,7 +174,7 @@ async def test_repeated_conflicts_back_off(harness: Harness, monkeypatch: pytest
     harness.live = job_body("u", 5)
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("some passes", lambda: len(harness.passes) >= 4)
-    await harness.settled()
+    await harness.wait_until_idle()
     assert len(harness.passes) == 4
 
 
@@ -182,7 +182,7 @@ async def test_wakes_do_not_interrupt_error_backoff(harness: Harness, monkeypatc
     monkeypatch.setattr(reconcile, "BACKOFF_SECONDS", (3600.0, 3600.0))
     harness.results = [Unavailable("POST /x: no answer")]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     for _ in range(100):
         harness.reconciler.wake("u")
         await asyncio.sleep(0)
@@ -202,11 +202,11 @@ async def test_repeated_error_is_retried_and_logged_once(harness: Harness, caplo
 async def test_spec_change_ends_error_backoff(harness: Harness) -> None:
     harness.results = [Unavailable("POST /x: no answer", retry_after=3600.0)]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.on_job_updated(job_body("u", 6), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     harness.reconciler.on_job_updated(job_body("u", 7, meta={"generation": 2}), from_stream=True)
-    await harness.passed(2)
+    await harness.expect_passes(2)
 
 
 async def test_error_in_one_job_does_not_stop_others(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -230,7 +230,7 @@ async def test_lost_lease_is_raised_and_not_retried(harness: Harness) -> None:
     with pytest.raises(LeaseLost, match="Lease expired"):
         await asyncio.wait_for(harness.reconciler.wait_for_lease_loss(), 5)
     harness.reconciler.wake("u")
-    await harness.passed(1)
+    await harness.expect_passes(1)
 
 
 async def test_unreadable_job_is_skipped_with_an_event(harness: Harness) -> None:
@@ -238,23 +238,23 @@ async def test_unreadable_job_is_skipped_with_an_event(harness: Harness) -> None
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     await eventually("an event", lambda: harness.events)
     harness.reconciler.wake("u")
-    await harness.settled()
+    await harness.wait_until_idle()
     assert harness.passes == [] and len(harness.events) == 1
     assert "status.attempt" in harness.events[0]["message"] and harness.events[0]["type"] == "Warning"
     harness.unreadable = ""
     harness.reconciler.wake("u")
-    await harness.passed(1)
+    await harness.expect_passes(1)
 
 
 async def test_a_pass_that_never_ends_is_stuck(harness: Harness) -> None:
     harness.hold = asyncio.Event()
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(1)
+    await harness.expect_passes(1)
     assert harness.reconciler.find_stuck_jobs(300.0) == []
     harness.now = 301.0
     assert harness.reconciler.find_stuck_jobs(300.0) == ["u"]
     harness.hold.set()
-    await harness.settled()
+    await harness.wait_until_idle()
     assert harness.reconciler.find_stuck_jobs(300.0) == [], "waiting is not being stuck"
 
 
@@ -262,15 +262,15 @@ async def test_stop_waits_for_running_passes(harness: Harness) -> None:
     harness.hold = asyncio.Event()
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
     harness.reconciler.on_job_updated(job_body("idle", 5, name="idle"), from_stream=True)
-    await harness.passed(2)
+    await harness.expect_passes(2)
     stopping = asyncio.create_task(harness.reconciler.stop(5.0))
-    await harness.settled()
+    await harness.wait_until_idle()
     assert not stopping.done()
     harness.hold.set()
     async with asyncio.timeout(2):
         await stopping
     harness.reconciler.wake("u")
-    await harness.passed(2)
+    await harness.expect_passes(2)
 
 
 async def test_only_a_change_of_reason_is_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -279,9 +279,9 @@ async def test_only_a_change_of_reason_is_logged(harness: Harness, caplog: pytes
     harness.decide = lambda world: reasons[min(len(harness.passes), 4) - 1]
     harness.results = [0.0, 0.0, 0.0]
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(4)
-    said = [line.split(": ")[1] for line in caplog.messages if "attempt" in line]
-    assert said == ["Training (attempt 0)", "RankKilled (attempt 0)", "Training (attempt 0)"]
+    await harness.expect_passes(4)
+    logged = [line.split(": ")[1] for line in caplog.messages if "attempt" in line]
+    assert logged == ["Training (attempt 0)", "RankKilled (attempt 0)", "Training (attempt 0)"]
     assert 'deepseekjob_reconciles_total{reason="Training"} 3.0' in harness.metrics.text().decode()
 
 
@@ -289,7 +289,7 @@ async def test_error_after_a_conflict_does_not_end_the_loop(harness: Harness) ->
     harness.results = [Conflict("modified")]
     harness.live = OverflowError("unexpected")
     harness.reconciler.on_job_updated(job_body("u", 5), from_stream=True)
-    await harness.passed(2)
+    await harness.expect_passes(2)
     assert harness.reconciler.find_stuck_jobs(300.0) == []
 
 

@@ -11,7 +11,7 @@ def test_an_empty_environment_has_all_defaults() -> None:
 
 
 def test_all_settings_are_read_from_the_environment() -> None:
-    chosen = from_environment(
+    settings = from_environment(
         {
             "CIUIC_RELEASE_NAME": "ds",
             "CIUIC_RELEASE_NAMESPACE": "ml",
@@ -28,12 +28,12 @@ def test_all_settings_are_read_from_the_environment() -> None:
             "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS": "0",
         }
     )
-    assert [receiver.name for receiver in chosen.receivers] == ["oncall"] and chosen.alerts_dir == "/y"
-    assert chosen.chaos_allowed
-    assert chosen.max_correlated_backoff_seconds == 0
-    assert chosen.release == "ml/ds" and chosen.hub_ca_secret == "ds-hub-ca"
-    assert chosen.hub_url == "wss://ds.ml.svc:9443/v1/agent"
-    assert (chosen.metrics_port, chosen.lease_seconds, chosen.log_level) == (9090, 15.0, "DEBUG")
+    assert [receiver.name for receiver in settings.receivers] == ["oncall"] and settings.alerts_dir == "/y"
+    assert settings.chaos_allowed
+    assert settings.max_correlated_backoff_seconds == 0
+    assert settings.release == "ml/ds" and settings.hub_ca_secret == "ds-hub-ca"
+    assert settings.hub_url == "wss://ds.ml.svc:9443/v1/agent"
+    assert (settings.metrics_port, settings.lease_seconds, settings.log_level) == (9090, 15.0, "DEBUG")
     named = from_environment({"CIUIC_HUB_HOST": "10.88.0.1", "CIUIC_HUB_CA_SECRET": "mine"})
     assert named.hub_url == "wss://10.88.0.1:8443/v1/agent" and named.hub_ca_secret == "mine"
 
@@ -53,6 +53,6 @@ def test_all_settings_are_read_from_the_environment() -> None:
     ],
 )
 def test_error_names_variable_value_and_remedy(name: str, value: str) -> None:
-    with pytest.raises(SettingsError, match=f"^{name} is '?{value}'?; use ") as mistake:
+    with pytest.raises(SettingsError, match=f"^{name} is '?{value}'?; use ") as error:
         from_environment({name: value})
-    assert len(str(mistake.value)) < 200
+    assert len(str(error.value)) < 200

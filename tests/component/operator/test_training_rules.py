@@ -35,7 +35,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
 
 
 @pytest.mark.parametrize(
-    ("training", "sentence"),
+    ("training", "message"),
     [
         ({"model": {"preset": "V3"}}, 'supported values: "Tiny", "DeepSeek-V2-Lite", "DeepSeek-V2", "DeepSeek-V3"'),
         ({"model": {"preset": "DeepSeek-V3", "nGroup": 7}}, "nRoutedExperts must be a multiple of nGroup"),
@@ -176,13 +176,13 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> subprocess.
         ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; set a lower value"),
     ],
 )
-def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, sentence: str) -> None:
+def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
     result = applied(api, training)
-    assert result.returncode != 0 and sentence in result.stderr, result.stderr
+    assert result.returncode != 0 and message in result.stderr, result.stderr
 
 
 @pytest.mark.parametrize(
-    ("fields", "sentence"),
+    ("fields", "message"),
     [
         (
             {"command": ["torchrun", "train.py"]},
@@ -217,16 +217,16 @@ def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: J
         ),
     ],
 )
-def test_custom_script_command_is_validated(api: ApiServer, fields: Json, sentence: str) -> None:
+def test_custom_script_command_is_validated(api: ApiServer, fields: Json, message: str) -> None:
     result = applied(api, None, **({"nodes": 2, "checkpoint": None} | fields))
-    assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
+    assert (result.returncode != 0) == bool(message) and message in result.stderr, result.stderr
 
 
 CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
 
 
 @pytest.mark.parametrize(
-    ("fields", "sentence"),
+    ("fields", "message"),
     [
         (
             {"accelerator": "custom"},
@@ -240,9 +240,9 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
         ({"accelerator": "custom", "customAccelerator": CUSTOM}, ""),
     ],
 )
-def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: Json, sentence: str) -> None:
+def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: Json, message: str) -> None:
     result = applied(api, {}, **fields)
-    assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
+    assert (result.returncode != 0) == bool(message) and message in result.stderr, result.stderr
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from tests.support.waiting import eventually
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
-class Served:
+class FakeServer:
     """This HTTP server delegates to a handler that each test sets."""
 
     handler: Handler
@@ -37,21 +37,21 @@ class Served:
 
 
 @pytest.fixture
-async def served() -> AsyncIterator[tuple[Served, Transport]]:
-    one = Served()
-    runner = web.ServerRunner(web.Server(one), shutdown_timeout=0.1)
+async def served() -> AsyncIterator[tuple[FakeServer, Transport]]:
+    server = FakeServer()
+    runner = web.ServerRunner(web.Server(server), shutdown_timeout=0.1)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     configuration = Configuration(host=f"http://127.0.0.1:{runner.addresses[0][1]}")
     configuration.api_key["BearerToken"] = "bearer secret"
     transport = Transport(ApiClient(configuration))
-    yield one, transport
+    yield server, transport
     await transport.close()
     await runner.cleanup()
 
 
-async def test_a_call_carries_token_query_and_body(served: tuple[Served, Transport]) -> None:
+async def test_a_call_carries_token_query_and_body(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -68,7 +68,7 @@ async def test_a_call_carries_token_query_and_body(served: tuple[Served, Transpo
 
 
 async def test_in_cluster_client_ignores_proxy_variables(
-    served: tuple[Served, Transport], monkeypatch: pytest.MonkeyPatch
+    served: tuple[FakeServer, Transport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The chart's extraEnv sets the proxy for the whole process, although only alerts need it."""
     server, direct = served
@@ -89,14 +89,14 @@ async def test_in_cluster_client_ignores_proxy_variables(
     await transport.close()
 
 
-async def test_leadership_is_checked_after_queuing(served: tuple[Served, Transport]) -> None:
+async def test_leadership_is_checked_after_queuing(served: tuple[FakeServer, Transport]) -> None:
     """The Lease can be lost while a request waits in the queue."""
     server, transport = served
-    let_go, asked = asyncio.Event(), list[str]()
+    release, paths = asyncio.Event(), list[str]()
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        asked.append(request.path)
-        await let_go.wait()
+        paths.append(request.path)
+        await release.wait()
         return web.Response(body=b"well")
 
     def refuse() -> None:
@@ -104,38 +104,38 @@ async def test_leadership_is_checked_after_queuing(served: tuple[Served, Transpo
 
     server.handler = answer
     calls = [asyncio.create_task(transport.call("GET", "/job", seconds=60.0)) for _ in range(MAX_CONCURRENT_REQUESTS)]
-    await eventually("all permits are in use", lambda: len(asked) == MAX_CONCURRENT_REQUESTS)
+    await eventually("all permits are in use", lambda: len(paths) == MAX_CONCURRENT_REQUESTS)
     late = asyncio.create_task(transport.call("DELETE", "/pod", allow=refuse))
     await asyncio.sleep(0)
     assert not late.done()
-    let_go.set()
+    release.set()
     with pytest.raises(LeaseLost):
         await late
     await asyncio.gather(*calls)
-    assert "/pod" not in asked
+    assert "/pod" not in paths
 
 
-async def test_lease_requests_bypass_the_queue(served: tuple[Served, Transport]) -> None:
+async def test_lease_requests_bypass_the_queue(served: tuple[FakeServer, Transport]) -> None:
     """A renewal could miss its deadline if it queued behind job requests."""
     server, transport = served
-    let_go, under_way = asyncio.Event(), 0
+    release, in_flight = asyncio.Event(), 0
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        nonlocal under_way
+        nonlocal in_flight
         if request.path != "/lease":
-            under_way += 1
-            assert under_way <= MAX_CONCURRENT_REQUESTS
-            await let_go.wait()
-            under_way -= 1
+            in_flight += 1
+            assert in_flight <= MAX_CONCURRENT_REQUESTS
+            await release.wait()
+            in_flight -= 1
         return web.Response(body=b"well")
 
     server.handler = answer
     calls = [
         asyncio.create_task(transport.call("PATCH", "/job", seconds=60.0)) for _ in range(3 * MAX_CONCURRENT_REQUESTS)
     ]
-    await eventually("all permits are in use", lambda: under_way == MAX_CONCURRENT_REQUESTS)
+    await eventually("all permits are in use", lambda: in_flight == MAX_CONCURRENT_REQUESTS)
     assert await transport.call("PUT", "/lease", seconds=60.0, waits=False) == b"well"
-    let_go.set()
+    release.set()
     assert await asyncio.gather(*calls) == [b"well"] * len(calls)
 
 
@@ -156,7 +156,7 @@ async def test_lease_requests_bypass_the_queue(served: tuple[Served, Transport])
     ],
 )
 async def test_http_status_is_mapped_to_an_error_type(
-    served: tuple[Served, Transport], status: int, reason: str, kind: type[KubeError]
+    served: tuple[FakeServer, Transport], status: int, reason: str, kind: type[KubeError]
 ) -> None:
     server, transport = served
 
@@ -172,7 +172,7 @@ async def test_http_status_is_mapped_to_an_error_type(
         assert refused.value.retry_after == 7
 
 
-async def test_plain_text_error_body_is_included(served: tuple[Served, Transport]) -> None:
+async def test_plain_text_error_body_is_included(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
 
     async def answer(_: web.BaseRequest) -> web.Response:
@@ -183,7 +183,7 @@ async def test_plain_text_error_body_is_included(served: tuple[Served, Transport
         await transport.call("GET", "/apis/ciuic.io/v1alpha1/deepseekjobs")
 
 
-async def test_slow_request_times_out(served: tuple[Served, Transport]) -> None:
+async def test_slow_request_times_out(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
     server.handler = never
     with pytest.raises(Unavailable):
@@ -199,7 +199,7 @@ async def test_connection_failure_raises_unavailable() -> None:
     await transport.close()
 
 
-async def test_long_and_fragmented_lines_are_reassembled(served: tuple[Served, Transport]) -> None:
+async def test_long_and_fragmented_lines_are_reassembled(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
     long = b"x" * 300_000
 
@@ -214,7 +214,7 @@ async def test_long_and_fragmented_lines_are_reassembled(served: tuple[Served, T
     assert await lines(transport) == [b"one", b"two", long + long, b"last"], "an incomplete line is dropped"
 
 
-async def test_idle_watch_times_out(served: tuple[Served, Transport]) -> None:
+async def test_idle_watch_times_out(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
 
     async def answer(request: web.BaseRequest) -> web.StreamResponse:
@@ -230,7 +230,7 @@ async def test_idle_watch_times_out(served: tuple[Served, Transport]) -> None:
                 pass
 
 
-async def test_expired_watch_raises_gone(served: tuple[Served, Transport]) -> None:
+async def test_expired_watch_raises_gone(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
 
     async def answer(_: web.BaseRequest) -> web.Response:

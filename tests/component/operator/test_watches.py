@@ -33,18 +33,18 @@ def body(name: str, version: int, phase: str = "Pending") -> dict[str, Any]:
     }
 
 
-def event(kind: str, thing: dict[str, Any]) -> bytes:
-    return msgspec.json.encode({"type": kind, "object": thing})
+def event(kind: str, item: dict[str, Any]) -> bytes:
+    return msgspec.json.encode({"type": kind, "object": item})
 
 
 def bookmark(version: int) -> bytes:
     return event("BOOKMARK", {"metadata": {"resourceVersion": str(version)}})
 
 
-def page(*things: dict[str, Any], version: int) -> Page:
+def page(*items: dict[str, Any], version: int) -> Page:
     return Page(
         metadata=ListMeta(resource_version=str(version)),
-        items=tuple(msgspec.Raw(msgspec.json.encode(thing)) for thing in things),
+        items=tuple(msgspec.Raw(msgspec.json.encode(item)) for item in items),
     )
 
 
@@ -121,7 +121,7 @@ class Server:
     now: float = 0.0
     since: list[str] = field(default_factory=list)
     """The watch requests started from these resourceVersions."""
-    silence: list[float] = field(default_factory=list)
+    idle_timeouts: list[float] = field(default_factory=list)
     listed: int = 0
     idle: asyncio.Event = field(default_factory=asyncio.Event)
     """This event is set when the script is exhausted and the last watch is open."""
@@ -135,7 +135,7 @@ class Server:
 
     async def stream(self, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         self.since.append(version)
-        self.silence.append(idle_timeout_seconds)
+        self.idle_timeouts.append(idle_timeout_seconds)
         if not self.streams:
             self.idle.set()
             await asyncio.Event().wait()
@@ -169,7 +169,7 @@ def watching(
         task.cancel()
 
 
-async def played(server: Server) -> None:
+async def wait_for_script(server: Server) -> None:
     async with asyncio.timeout(10):
         await server.idle.wait()
 
@@ -179,7 +179,7 @@ async def test_list_then_watch() -> None:
     server.lists = [page(body("a", 3), version=5)]
     server.streams = [[event("ADDED", body("b", 6)), event("MODIFIED", body("a", 7, "Running")), bookmark(50)]]
     with watching(server, log) as watch:
-        await played(server)
+        await wait_for_script(server)
         assert watch.synced.is_set() and log.names == {"a", "b"}
     assert server.since == ["5", "50"], "the watch resumes from the bookmark"
     assert log.changes == [(None, "Pending"), (None, "Pending"), ("Pending", "Running")]
@@ -193,7 +193,7 @@ async def test_410_lists_again_and_deletes_what_vanished(gone: bytes | Exception
     server.lists = [page(body("a", 3), body("b", 4), version=5), page(body("b", 4), version=90)]
     server.streams = [[gone]]
     with watching(server, log):
-        await played(server)
+        await wait_for_script(server)
     assert server.since == ["5", "90"] and log.names == {"b"} and log.changes[-1] == ("Pending", None)
 
 
@@ -213,7 +213,7 @@ async def test_interrupted_watch_resumes_from_the_last_event(
     server.lists = [page(version=5)]
     server.streams = [[event("ADDED", body("a", 6)), bookmark(40), end], [end], [event("ADDED", body("b", 41))]]
     with watching(server, log):
-        await played(server)
+        await wait_for_script(server)
     assert server.since == ["5", "40", "40", "41"] and server.listed == 1 and log.names == {"a", "b"}
     assert sum("interrupted" in line for line in caplog.messages) == 1, "logged once"
 
@@ -224,14 +224,14 @@ async def test_watch_progress_resets_the_backoff() -> None:
     server.lists = [page(version=5)]
     server.streams = [[bookmark(number), Unavailable("cut")] for number in range(10, 24)]
     with watching(server, log, backoff_seconds=(0.01, 100.0)):
-        await played(server)
+        await wait_for_script(server)
 
 
 async def test_a_failing_list_is_tried_again() -> None:
     server, log = Server(), Log()
     server.lists = [Unavailable("refused"), Gone("continue"), Gone("continue"), page(body("a", 3), version=5)]
     with watching(server, log) as watch:
-        await played(server)
+        await wait_for_script(server)
         assert watch.synced.is_set() and log.names == {"a"}
 
 
@@ -242,7 +242,7 @@ async def test_unparsable_object_is_skipped(caplog: pytest.LogCaptureFixture) ->
     server.lists = [page(broken, body("a", 3), version=5)]
     server.streams = [[event("MODIFIED", broken), event("ADDED", body("b", 8))]]
     with watching(server, log):
-        await played(server)
+        await wait_for_script(server)
     assert log.names == {"a", "b"} and sum("cannot be parsed" in line for line in caplog.messages) == 1
 
 
@@ -251,9 +251,9 @@ async def test_idle_connection_is_not_progress() -> None:
     server.lists = [page(version=5)]
     server.streams = [[301.0, Unavailable("broken")]]
     with watching(server, log) as watch:
-        await played(server)
+        await wait_for_script(server)
         assert watch.age() == 301, "opening the stream again counts for nothing"
-    assert server.silence == [70.0, 70.0], "the transport ends a stream that is silent for longer"
+    assert server.idle_timeouts == [70.0, 70.0], "the transport ends a stream that is silent for longer"
 
 
 async def test_idle_timeout_without_missed_changes_is_not_a_failure(caplog: pytest.LogCaptureFixture) -> None:
@@ -261,7 +261,7 @@ async def test_idle_timeout_without_missed_changes_is_not_a_failure(caplog: pyte
     server.lists = [page(body("a", 3), version=5), page(body("a", 3), version=5)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
-        await played(server)
+        await wait_for_script(server)
         assert watch.age() == 0 and not caplog.messages, "the list says that nothing was missed"
 
 
@@ -270,7 +270,7 @@ async def test_watch_age_grows_if_changes_are_missed(caplog: pytest.LogCaptureFi
     server.lists = [page(body("a", 3), version=5), page(body("a", 9, "Running"), version=9), page(version=12)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")], [140.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
-        await played(server)
+        await wait_for_script(server)
         assert watch.age() == 140
     assert log.changes == [(None, "Pending"), ("Pending", "Running"), ("Running", None)], "nothing is missed for long"
     assert sum("missed 1 changes" in line for line in caplog.messages) == 2

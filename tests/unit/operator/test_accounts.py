@@ -10,7 +10,7 @@ from ciuic_api.status.job import FailureRecord, LineageLink
 from ciuic_api.wire.messages import RankState, Report, Tier
 from ciuic_api.wire.phases import Phase
 from ciuic_operator import planner
-from ciuic_operator.core import goodput as accounts
+from ciuic_operator.core import goodput
 from ciuic_operator.core.goodput import (
     BUCKET_MILLISECONDS,
     HOUR_MILLISECONDS,
@@ -56,10 +56,12 @@ class Job:
     def at(
         self, seconds: float, *reports: Report, pods: tuple[Pod, ...] = PODS, heard_seconds_ago: float = 0.0
     ) -> Plan:
-        of = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend})
-        seen = world(of, pods, dict(enumerate(reports)))
-        agents = {uid: replace(agent, heartbeat_age_seconds=heard_seconds_ago) for uid, agent in seen.agents.items()}
-        plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds), agents=agents))
+        source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend})
+        observed = world(source, pods, dict(enumerate(reports)))
+        agents = {
+            uid: replace(agent, heartbeat_age_seconds=heard_seconds_ago) for uid, agent in observed.agents.items()
+        }
+        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds), agents=agents))
         # Round-trip the status through JSON, as the API server does.
         self.status = JobStatus.model_validate(plan.status.to_json())
         return plan
@@ -68,18 +70,24 @@ class Job:
         return self.at(seconds, trains(0, attempt, step), trains(1, attempt, step))
 
     def fails(self, seconds: float, step: int, attempt: int = 1, ago: float = 0.5) -> Plan:
-        why = AgentFailure(reason="RankExited", message="", rank=1, fingerprint=f"at {seconds}", at_seconds_ago=ago)
-        return self.at(seconds, trains(0, attempt, step), ended(1, -9, attempt, step, failure=why))
+        failure = AgentFailure(reason="RankExited", message="", rank=1, fingerprint=f"at {seconds}", at_seconds_ago=ago)
+        return self.at(seconds, trains(0, attempt, step), ended(1, -9, attempt, step, failure=failure))
 
-    def is_let_go(
-        self, seconds: float, attempt: int, step: int, of: int = 1, tier: str = "memory", pods: tuple[Pod, ...] = PODS
+    def start_ranks(
+        self,
+        seconds: float,
+        attempt: int,
+        step: int,
+        source: int = 1,
+        tier: str = "memory",
+        pods: tuple[Pod, ...] = PODS,
     ) -> Plan:
-        held = (checkpoint(step, of),) if tier == "memory" else ()
-        run = run_state(attempt, manifests=() if tier == "memory" else (checkpoint(step, of),))
+        snapshots = (checkpoint(step, source),) if tier == "memory" else ()
+        run = run_state(attempt, manifests=() if tier == "memory" else (checkpoint(step, source),))
         return self.at(
             seconds,
-            quiet(0, attempt, run=run, local_checkpoints=held),
-            quiet(1, attempt, local_checkpoints=held),
+            quiet(0, attempt, run=run, local_checkpoints=snapshots),
+            quiet(1, attempt, local_checkpoints=snapshots),
             pods=pods,
         )
 
@@ -87,299 +95,306 @@ class Job:
         return self.status.failure_history[-1]
 
 
-def trained() -> Job:
+def make_trained_job() -> Job:
     """Return a job that started at 0 s, completed step 1 at 20 s and then one step every 10 s, up to step 9."""
-    one = Job()
-    one.at(0, quiet(0, 1), quiet(1, 1))
+    scenario = Job()
+    scenario.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
-        one.trains(10 + 10 * step, step)
-    return one
+        scenario.trains(10 + 10 * step, step)
+    return scenario
 
 
 def test_startup_is_unproductive_and_training_is_productive() -> None:
-    one = Job()
-    one.at(0, quiet(0, 1), quiet(1, 1))
-    assert one.status.ettr is None
-    one.at(10, quiet(0, 1), quiet(1, 1))
-    assert one.status.ettr == "0.000"
-    one = trained()
-    assert (one.status.ettr, one.status.ettr_last_hour, one.status.lost_steps) == ("0.800", "0.800", 0)
+    scenario = Job()
+    scenario.at(0, quiet(0, 1), quiet(1, 1))
+    assert scenario.status.ettr is None
+    scenario.at(10, quiet(0, 1), quiet(1, 1))
+    assert scenario.status.ettr == "0.000"
+    scenario = make_trained_job()
+    assert (scenario.status.ettr, scenario.status.ettr_last_hour, scenario.status.lost_steps) == ("0.800", "0.800", 0)
 
 
 def test_slow_step_counts_as_productive() -> None:
-    one = trained()
-    one.trains(104, 9)
-    assert one.status.ettr == "0.800"
-    one.trains(200, 10)
-    assert one.status.ettr == "0.900"
+    scenario = make_trained_job()
+    scenario.trains(104, 9)
+    assert scenario.status.ettr == "0.800"
+    scenario.trains(200, 10)
+    assert scenario.status.ettr == "0.900"
 
 
 def test_restore_from_memory_records_lost_steps_and_stages() -> None:
     """Steps 8 and 9 are lost, as is the time until the next completed step."""
-    one = trained()
-    plan = one.fails(103, 9, ago=2.0)
-    assert plan.urgent and one.status.attempt == 2
-    assert one.status.ettr == "0.776"  # 80 of 103 s
-    plan = one.at(104, quiet(0, 2), report(1, 2, AgentState.KILLING))
-    assert one.entry().stages == Stages(detect=2000, decide=0)
-    plan = one.is_let_go(105, 2, 7)
-    assert (one.entry().lost_steps, one.entry().tier, one.status.lost_steps) == (2, "memory", 2)
-    assert one.status.ettr == "0.571"  # 60 of 105 s: steps 8 and 9 took 20
-    plan = one.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
+    scenario = make_trained_job()
+    plan = scenario.fails(103, 9, ago=2.0)
+    assert plan.urgent and scenario.status.attempt == 2
+    assert scenario.status.ettr == "0.776"  # 80 of 103 s
+    plan = scenario.at(104, quiet(0, 2), report(1, 2, AgentState.KILLING))
+    assert scenario.entry().stages == Stages(detect=2000, decide=0)
+    plan = scenario.start_ranks(105, 2, 7)
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (2, "memory", 2)
+    assert scenario.status.ettr == "0.571"  # 60 of 105 s: steps 8 and 9 took 20
+    plan = scenario.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
     assert not plan.urgent
     loading = [trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.INIT),)) for slot in (0, 1)]
-    assert one.at(108, *loading).urgent, "a completed stage is written immediately"
-    one.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
-    one.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
-    assert one.status.state is State.RESTARTING and not one.entry().recovered
-    one.trains(115, 8, attempt=2)
+    assert scenario.at(108, *loading).urgent, "a completed stage is written immediately"
+    scenario.at(109, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.DATA),)) for slot in (0, 1)))
+    scenario.at(113, *(trains(slot, 2, ranks=(RankState(rank=slot, phase=Phase.COMPILE),)) for slot in (0, 1)))
+    assert scenario.status.state is State.RESTARTING and not scenario.entry().recovered
+    scenario.trains(115, 8, attempt=2)
     stages = Stages(detect=2000, decide=0, kill=2000, pods=0, restore=3000, start=5000, first_step=2000)
-    assert one.entry().stages == stages and one.entry().recovered
-    one.trains(125, 9, attempt=2)
-    assert one.status.ettr == "0.560"  # 70 of 125 s
-    assert (one.entry().slot, one.entry().rank, one.entry().node, one.entry().attempt) == (1, 1, "node1", 1)
-    failure = one.status.last_failure
+    assert scenario.entry().stages == stages and scenario.entry().recovered
+    scenario.trains(125, 9, attempt=2)
+    assert scenario.status.ettr == "0.560"  # 70 of 125 s
+    assert (scenario.entry().slot, scenario.entry().rank, scenario.entry().node, scenario.entry().attempt) == (
+        1,
+        1,
+        "node1",
+        1,
+    )
+    failure = scenario.status.last_failure
     assert failure is not None and failure.detected_seconds == 2
 
 
 def test_stale_reports_do_not_reduce_lost_steps() -> None:
     """With short steps, the failed rank's report can be several steps ahead of the other reports."""
-    one = trained()
-    why = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
-    one.at(101, trains(0, 1, 9), ended(1, -9, 1, 14, failure=why))
-    one.is_let_go(105, 2, 8)
-    assert (one.entry().lost_steps, one.status.lost_steps) == (5, 5)
+    scenario = make_trained_job()
+    failure = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
+    scenario.at(101, trains(0, 1, 9), ended(1, -9, 1, 14, failure=failure))
+    scenario.start_ranks(105, 2, 8)
+    assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (5, 5)
 
 
 def test_first_completed_step_is_written_immediately() -> None:
     """Productive time starts at this step, so a delayed write would undercount it."""
-    one = trained()
-    one.fails(103, 9)
-    one.is_let_go(105, 2, 7)
-    assert one.at(115, trains(0, 2, 8), trains(1, 2, 7)).status.state is State.RUNNING
-    assert one.trains(116, 8, attempt=2).urgent
-    assert not one.trains(126, 9, attempt=2).urgent
+    scenario = make_trained_job()
+    scenario.fails(103, 9)
+    scenario.start_ranks(105, 2, 7)
+    assert scenario.at(115, trains(0, 2, 8), trains(1, 2, 7)).status.state is State.RUNNING
+    assert scenario.trains(116, 8, attempt=2).urgent
+    assert not scenario.trains(126, 9, attempt=2).urgent
 
 
 def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
-    one = trained()
-    one.fails(100, 9)
-    one.is_let_go(110, 2, 3, tier=Tier.S3)
-    assert (one.entry().lost_steps, one.entry().tier, one.status.lost_steps) == (6, "s3", 6)
-    assert one.status.ettr == "0.181"  # steps 2 and 3: 20 of 110 s
-    one.trains(120, 4, attempt=2)
-    one.trains(180, 10, attempt=2)
-    assert one.status.ettr == "0.444"  # and 60 s since: 80 of 180 s
+    scenario = make_trained_job()
+    scenario.fails(100, 9)
+    scenario.start_ranks(110, 2, 3, tier=Tier.S3)
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (6, "s3", 6)
+    assert scenario.status.ettr == "0.181"  # steps 2 and 3: 20 of 110 s
+    scenario.trains(120, 4, attempt=2)
+    scenario.trains(180, 10, attempt=2)
+    assert scenario.status.ettr == "0.444"  # and 60 s since: 80 of 180 s
 
 
 def test_restart_from_step_0_discards_all_productive_time() -> None:
-    one = trained()
-    one.fails(100, 9)
-    one.at(110, quiet(0, 2), quiet(1, 2))
-    assert (one.entry().lost_steps, one.entry().tier, one.status.ettr) == (9, "none", "0.000")
+    scenario = make_trained_job()
+    scenario.fails(100, 9)
+    scenario.at(110, quiet(0, 2), quiet(1, 2))
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.ettr) == (9, "none", "0.000")
 
 
 def test_work_that_is_lost_twice_is_counted_once_in_time_and_twice_in_steps() -> None:
-    one = trained()
-    one.fails(100, 9)
-    one.is_let_go(110, 2, 7)
-    one.trains(120, 8, attempt=2)
-    one.trains(130, 9, attempt=2)
-    one.fails(130, 9, attempt=2, ago=0.0)
-    one.is_let_go(140, 3, 7)
-    assert (one.entry().lost_steps, one.status.lost_steps) == (2, 4)
-    assert one.status.ettr == "0.428"  # still the 60 s until step 7, now of 140
+    scenario = make_trained_job()
+    scenario.fails(100, 9)
+    scenario.start_ranks(110, 2, 7)
+    scenario.trains(120, 8, attempt=2)
+    scenario.trains(130, 9, attempt=2)
+    scenario.fails(130, 9, attempt=2, ago=0.0)
+    scenario.start_ranks(140, 3, 7)
+    assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (2, 4)
+    assert scenario.status.ettr == "0.428"  # still the 60 s until step 7, now of 140
 
 
 def test_crash_during_recovery_is_a_separate_failure() -> None:
     """The first failure stays unrecovered, and the time between the two failures is unproductive."""
-    one = trained()
-    one.fails(100, 9)
-    one.is_let_go(110, 2, 8)
-    one.fails(120, 0, attempt=2)
-    first, second = one.status.failure_history
+    scenario = make_trained_job()
+    scenario.fails(100, 9)
+    scenario.start_ranks(110, 2, 8)
+    scenario.fails(120, 0, attempt=2)
+    first, second = scenario.status.failure_history
     assert not first.recovered and first.stages is not None
     assert (first.stages.pods, first.stages.restore, first.lost_steps) == (0, None, 1)
-    one.is_let_go(130, 3, 8)
-    one.trains(140, 9, attempt=3)
-    first, second = one.status.failure_history
+    scenario.start_ranks(130, 3, 8)
+    scenario.trains(140, 9, attempt=3)
+    first, second = scenario.status.failure_history
     assert not first.recovered and second.recovered and (first.lost_steps, second.lost_steps) == (1, 0)
-    assert one.status.ettr == "0.500"  # 70 of 140 s
+    assert scenario.status.ettr == "0.500"  # 70 of 140 s
 
 
 def test_suspended_time_is_excluded() -> None:
-    one = trained()
-    one.suspend = True
-    one.trains(100, 9)
-    one.at(100, pods=())
-    assert one.status.state is State.SUSPENDED
-    one.at(5000, pods=())
-    assert one.status.ettr == "0.800"
-    one.suspend = False
-    assert one.at(5100, pods=()).status.state is State.PENDING
-    one.is_let_go(5200, 2, 9)
-    assert one.status.ettr == "0.800" and one.status.lost_steps == 0
-    one.trains(5220, 10, attempt=2)
-    assert one.status.ettr == "0.666"  # the start after it counts: 80 of 120 s
-    one.trains(5300, 18, attempt=2)
-    assert one.status.ettr == "0.800"
+    scenario = make_trained_job()
+    scenario.suspend = True
+    scenario.trains(100, 9)
+    scenario.at(100, pods=())
+    assert scenario.status.state is State.SUSPENDED
+    scenario.at(5000, pods=())
+    assert scenario.status.ettr == "0.800"
+    scenario.suspend = False
+    assert scenario.at(5100, pods=()).status.state is State.PENDING
+    scenario.start_ranks(5200, 2, 9)
+    assert scenario.status.ettr == "0.800" and scenario.status.lost_steps == 0
+    scenario.trains(5220, 10, attempt=2)
+    assert scenario.status.ettr == "0.666"  # the start after it counts: 80 of 120 s
+    scenario.trains(5300, 18, attempt=2)
+    assert scenario.status.ettr == "0.800"
 
 
 def test_resuming_does_not_complete_a_recovery_from_before_suspension() -> None:
-    one = trained()
-    one.fails(100, 9)
-    one.suspend = True
-    one.at(101, pods=())
-    one.suspend = False
-    one.at(9000, pods=())
-    one.is_let_go(9100, 3, 8)
-    one.trains(9120, 9, attempt=3)
-    assert not one.entry().recovered and one.entry().stages == Stages(detect=500, decide=0, kill=1000)
-    assert one.status.last_failure is not None and one.status.last_failure.recovered_seconds is None
-    assert one.status.lost_steps == 1
+    scenario = make_trained_job()
+    scenario.fails(100, 9)
+    scenario.suspend = True
+    scenario.at(101, pods=())
+    scenario.suspend = False
+    scenario.at(9000, pods=())
+    scenario.start_ranks(9100, 3, 8)
+    scenario.trains(9120, 9, attempt=3)
+    assert not scenario.entry().recovered and scenario.entry().stages == Stages(detect=500, decide=0, kill=1000)
+    assert scenario.status.last_failure is not None and scenario.status.last_failure.recovered_seconds is None
+    assert scenario.status.lost_steps == 1
 
 
 def test_operator_downtime_does_not_distort_goodput() -> None:
     """Training during the downtime is productive, and a failure is dated by the agent's report."""
-    one = trained()
-    one.trains(700, 69)
-    assert one.status.ettr == "0.971"  # 680 of 700 s
-    one.fails(1000, 79, ago=200.0)
-    assert one.entry().failed_at == accounts.format_timestamp(NOW + timedelta(seconds=800))
-    assert one.entry().stages == Stages(detect=200_000, decide=0)
-    assert one.status.goodput is not None and one.status.goodput.marks[-1] == ProgressMark(
+    scenario = make_trained_job()
+    scenario.trains(700, 69)
+    assert scenario.status.ettr == "0.971"  # 680 of 700 s
+    scenario.fails(1000, 79, ago=200.0)
+    assert scenario.entry().failed_at == goodput.format_timestamp(NOW + timedelta(seconds=800))
+    assert scenario.entry().stages == Stages(detect=200_000, decide=0)
+    assert scenario.status.goodput is not None and scenario.status.goodput.marks[-1] == ProgressMark(
         step=79, elapsed_milliseconds=800_000, productive_milliseconds=780_000
     )
 
 
 def test_missing_reports_leave_goodput_unchanged() -> None:
-    one = trained()
-    before = one.status
-    one.at(110)
-    assert (one.status.goodput, one.status.ettr) == (before.goodput, before.ettr)
+    scenario = make_trained_job()
+    before = scenario.status
+    scenario.at(110)
+    assert (scenario.status.goodput, scenario.status.ettr) == (before.goodput, before.ettr)
 
 
 def test_accounting_starts_at_the_current_step_if_the_status_has_none() -> None:
-    one = Job(status())
-    one.trains(0, 500)
-    one.trains(10, 501)
-    one.trains(20, 502)
-    assert one.status.goodput is not None and one.status.goodput.marks[0] == ProgressMark(
+    scenario = Job(status())
+    scenario.trains(0, 500)
+    scenario.trains(10, 501)
+    scenario.trains(20, 502)
+    assert scenario.status.goodput is not None and scenario.status.goodput.marks[0] == ProgressMark(
         step=500, elapsed_milliseconds=0, productive_milliseconds=0
     )
-    assert (one.status.ettr, one.status.lost_steps) == ("0.500", 0)
+    assert (scenario.status.ettr, scenario.status.lost_steps) == ("0.500", 0)
 
 
 def test_hang_is_dated_to_the_last_progress() -> None:
-    one = Job()
-    one.at(0, quiet(0, 1), quiet(1, 1))
+    scenario = Job()
+    scenario.at(0, quiet(0, 1), quiet(1, 1))
     for step in range(1, 10):
-        one.trains(10 * step, step)
-    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2000.0),)) for s in (0, 1)]
-    one.at(2090, *still)
-    assert one.status.diagnostics_request_time is not None and one.status.attempt == 1
-    still = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2011.0),)) for s in (0, 1)]
-    one.at(2101, *still)
-    assert one.status.attempt == 2 and one.entry().stages == Stages(detect=2_000_000, decide=11_000)
-    one.is_let_go(2102, 2, 9)
-    one.trains(2104, 10, attempt=2)
-    assert one.status.last_failure is not None and one.status.last_failure.recovered_seconds == 2014
+        scenario.trains(10 * step, step)
+    stalled = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2000.0),)) for s in (0, 1)]
+    scenario.at(2090, *stalled)
+    assert scenario.status.diagnostics_request_time is not None and scenario.status.attempt == 1
+    stalled = [trains(s, ranks=(RankState(rank=s, phase=Phase.STEP, step=9, stalled_seconds=2011.0),)) for s in (0, 1)]
+    scenario.at(2101, *stalled)
+    assert scenario.status.attempt == 2 and scenario.entry().stages == Stages(detect=2_000_000, decide=11_000)
+    scenario.start_ranks(2102, 2, 9)
+    scenario.trains(2104, 10, attempt=2)
+    assert scenario.status.last_failure is not None and scenario.status.last_failure.recovered_seconds == 2014
 
 
 def test_custom_script_has_no_ettr() -> None:
-    one = status(State.STARTING)
-    seen = world(job(one, command=("python", "train.py")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)})
-    assert planner.plan(seen).status.ettr is None
+    scenario = status(State.STARTING)
+    observed = world(job(scenario, command=("python", "train.py")), PODS, {0: trains(0, step=0), 1: trains(1, step=0)})
+    assert planner.plan(observed).status.ettr is None
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, State.COMPLETE), (-9, State.FAILED)])
 def test_goodput_of_a_finished_job_is_final(code: int, state: State) -> None:
-    one = trained()
-    one.watchdog = False
-    one.status = one.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else one.status
+    scenario = make_trained_job()
+    scenario.watchdog = False
+    scenario.status = (
+        scenario.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else scenario.status
+    )
     done = [ended(slot, code, step=100, uploads_done=True) for slot in (0, 1)]
-    one.at(1100, *done)
-    final = (one.status.state, one.status.goodput, one.status.ettr)
-    one.at(9000, *done)
-    assert (one.status.state, one.status.goodput, one.status.ettr) == final and final[0] is state
+    scenario.at(1100, *done)
+    final = (scenario.status.state, scenario.status.goodput, scenario.status.ettr)
+    scenario.at(9000, *done)
+    assert (scenario.status.state, scenario.status.goodput, scenario.status.ettr) == final and final[0] is state
 
 
 def test_failure_is_dated_by_the_earliest_fault() -> None:
     """The failed pod is the cause, but an earlier rank exit shows when training stopped."""
-    one = trained()
-    why = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
-    broken = ended(0, 1, step=9, failure=why)
-    one.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heard_seconds_ago=2.0)
-    assert one.entry().reason == "PodFailed" and one.entry().stages == Stages(detect=32_000, decide=0)
-    two = trained()
-    two.at(140, broken, trains(1, step=9), heard_seconds_ago=2.0)
-    assert two.entry().reason == "RankFailed" and two.entry().stages == Stages(detect=30_000, decide=2000)
+    scenario = make_trained_job()
+    failure = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
+    broken = ended(0, 1, step=9, failure=failure)
+    scenario.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heard_seconds_ago=2.0)
+    assert scenario.entry().reason == "PodFailed" and scenario.entry().stages == Stages(detect=32_000, decide=0)
+    other = make_trained_job()
+    other.at(140, broken, trains(1, step=9), heard_seconds_ago=2.0)
+    assert other.entry().reason == "RankFailed" and other.entry().stages == Stages(detect=30_000, decide=2000)
 
 
 def test_status_stays_small_after_many_failures() -> None:
-    one = trained()
+    scenario = make_trained_job()
     step, now, attempt = 9, 100.0, 1
     for _ in range(12):
         for _ in range(40):
             step, now = step + 1, now + 100
-            one.trains(now, step, attempt)
-        one.fails(now, step, attempt)
+            scenario.trains(now, step, attempt)
+        scenario.fails(now, step, attempt)
         attempt += 1
-        one.is_let_go(now + 5, attempt, step - 1, of=attempt - 1)
+        scenario.start_ranks(now + 5, attempt, step - 1, source=attempt - 1)
         step, now = step - 1, now + 10
-    text = one.status.model_dump_json(by_alias=True, exclude_none=True)
-    assert len(one.status.failure_history) == 8 and len(text) < 10_000, f"{len(text)} bytes"
+    text = scenario.status.model_dump_json(by_alias=True, exclude_none=True)
+    assert len(scenario.status.failure_history) == 8 and len(text) < 10_000, f"{len(text)} bytes"
 
 
 # ---- arithmetic
 
 
-def steady(until: int, every: int = 10 * SECOND) -> Goodput:
+def make_steady_goodput(until: int, every: int = 10 * SECOND) -> Goodput:
     """Return the goodput of a job with equally long steps and no failures."""
-    one = record_step(start_accounting(NOW, 0), 1, 0, NOW)
+    totals = record_step(start_accounting(NOW, 0), 1, 0, NOW)
     for number in range(1, until // every + 1):
-        one = record_step(one, 1, number, NOW + timedelta(milliseconds=number * every))
-    return one
+        totals = record_step(totals, 1, number, NOW + timedelta(milliseconds=number * every))
+    return totals
 
 
 def test_downsampled_marks_cover_the_last_hour() -> None:
-    one = steady(10 * HOUR_MILLISECONDS)
-    assert len(one.marks) <= 20 and one.marks[0] == ProgressMark(
+    totals = make_steady_goodput(10 * HOUR_MILLISECONDS)
+    assert len(totals.marks) <= 20 and totals.marks[0] == ProgressMark(
         step=0, elapsed_milliseconds=0, productive_milliseconds=0
     )
     assert all(
         later.elapsed_milliseconds - earlier.elapsed_milliseconds <= BUCKET_MILLISECONDS
-        for earlier, later in zip(one.marks[2:], one.marks[3:], strict=False)
+        for earlier, later in zip(totals.marks[2:], totals.marks[3:], strict=False)
     )
 
 
 @pytest.mark.parametrize("back", [1, 2, 30, 359, 720, 3000])
 def test_restore_interpolates_the_time_of_its_step(back: int) -> None:
     """With equally long steps, interpolation is exact even after downsampling."""
-    one = steady(10 * HOUR_MILLISECONDS)
-    tip = one.marks[-1]
+    totals = make_steady_goodput(10 * HOUR_MILLISECONDS)
+    tip = totals.marks[-1]
     assert (
-        record_restore(one, tip.step - back).marks[-1].productive_milliseconds
+        record_restore(totals, tip.step - back).marks[-1].productive_milliseconds
         == tip.productive_milliseconds - 10 * SECOND * back
     )
 
 
 def test_last_hour_ettr_ignores_earlier_losses() -> None:
-    one = steady(HOUR_MILLISECONDS)
-    one = record_step(one, 2, 361, NOW + timedelta(hours=2))  # an hour of recovery
-    assert (compute_ettr(one, 2 * HOUR_MILLISECONDS), compute_ettr_last_hour(one, 2 * HOUR_MILLISECONDS)) == (
+    totals = make_steady_goodput(HOUR_MILLISECONDS)
+    totals = record_step(totals, 2, 361, NOW + timedelta(hours=2))  # an hour of recovery
+    assert (compute_ettr(totals, 2 * HOUR_MILLISECONDS), compute_ettr_last_hour(totals, 2 * HOUR_MILLISECONDS)) == (
         "0.498",
         "0.000",
     )
     for number in range(1, 361):
-        one = record_step(one, 2, 361 + number, NOW + timedelta(hours=2, seconds=10 * number))
-    assert compute_ettr_last_hour(one, 3 * HOUR_MILLISECONDS) == "1.000"
+        totals = record_step(totals, 2, 361 + number, NOW + timedelta(hours=2, seconds=10 * number))
+    assert compute_ettr_last_hour(totals, 3 * HOUR_MILLISECONDS) == "1.000"
 
 
 def test_backward_clock_jump_keeps_productive_time() -> None:
-    one = steady(HOUR_MILLISECONDS)
-    later = record_step(one, 1, 1000, NOW)
-    assert later.marks[-1] == replace_mark(one.marks[-1], step=1000)
+    totals = make_steady_goodput(HOUR_MILLISECONDS)
+    later = record_step(totals, 1, 1000, NOW)
+    assert later.marks[-1] == replace_mark(totals.marks[-1], step=1000)
 
 
 def replace_mark(mark: ProgressMark, step: int) -> ProgressMark:
@@ -387,10 +402,10 @@ def replace_mark(mark: ProgressMark, step: int) -> ProgressMark:
 
 
 def test_inherited_steps_add_no_productive_time() -> None:
-    one = start_accounting(NOW, 500)
-    one = record_step(one, 1, 501, NOW + timedelta(seconds=10))
-    back = record_restore(one, 400)
-    assert (accounts.count_lost_steps(one, 400), back.marks[-1]) == (
+    totals = start_accounting(NOW, 500)
+    totals = record_step(totals, 1, 501, NOW + timedelta(seconds=10))
+    back = record_restore(totals, 400)
+    assert (goodput.count_lost_steps(totals, 400), back.marks[-1]) == (
         101,
         ProgressMark(step=400, elapsed_milliseconds=10_000, productive_milliseconds=0),
     )
@@ -398,34 +413,34 @@ def test_inherited_steps_add_no_productive_time() -> None:
 
 def test_goodput_is_independent_of_the_lineage() -> None:
     """Dropping lineage entries from the status does not affect goodput."""
-    one = trained()
-    one.status = one.status.model_copy(update={"lineage": (LineageLink(attempt=1),)})
-    one.trains(110, 10)
-    assert one.status.ettr == "0.818"
+    scenario = make_trained_job()
+    scenario.status = scenario.status.model_copy(update={"lineage": (LineageLink(attempt=1),)})
+    scenario.trains(110, 10)
+    assert scenario.status.ettr == "0.818"
 
 
 def test_pod_replacement_is_a_recovery_stage() -> None:
-    one = trained()
-    one.at(100, trains(0, 1, 9), pods=(pod(0), pod(1, phase="Failed", exit_message="gone")))
-    assert one.status.attempt == 2 and one.entry().reason == "PodFailed"
-    one.at(101, quiet(0, 2), pods=(pod(0), pod(1, phase="Failed")))
-    one.is_let_go(109, 2, 8, pods=(pod(0), pod(1, 2)))
-    assert one.entry().stages == Stages(detect=0, decide=0, kill=1000, pods=8000)
+    scenario = make_trained_job()
+    scenario.at(100, trains(0, 1, 9), pods=(pod(0), pod(1, phase="Failed", exit_message="gone")))
+    assert scenario.status.attempt == 2 and scenario.entry().reason == "PodFailed"
+    scenario.at(101, quiet(0, 2), pods=(pod(0), pod(1, phase="Failed")))
+    scenario.start_ranks(109, 2, 8, pods=(pod(0), pod(1, 2)))
+    assert scenario.entry().stages == Stages(detect=0, decide=0, kill=1000, pods=8000)
 
 
 def test_job_with_no_remaining_steps_has_no_ettr() -> None:
     """A completed job that is applied again restores the last step and exits."""
-    one = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
-    one.is_let_go(0, 2, 100, tier=Tier.S3)
-    assert one.status.restored is not None and one.status.restored.step == 100
+    scenario = Job(status(State.PENDING, 2, ranks_started=False, parent=1, lineage=(LineageLink(attempt=1),)))
+    scenario.start_ranks(0, 2, 100, tier=Tier.S3)
+    assert scenario.status.restored is not None and scenario.status.restored.step == 100
     run = run_state(2, manifests=(checkpoint(100),))
     done = [ended(0, 0, 2, 100, uploads_done=True, run=run), ended(1, 0, 2, 100, uploads_done=True)]
-    one.at(20, *done)
-    assert (one.status.state, one.status.ettr, one.status.lost_steps) == (State.COMPLETE, None, 0)
+    scenario.at(20, *done)
+    assert (scenario.status.state, scenario.status.ettr, scenario.status.lost_steps) == (State.COMPLETE, None, 0)
 
 
 @pytest.mark.parametrize(
-    ("reason", "slot", "steps", "mistaken"),
+    ("reason", "slot", "steps", "false_positives"),
     [
         pytest.param("Hang", 1, (10, 10), 1, id="all ranks progressed"),
         pytest.param("Hang", 1, (10, 9), 0, id="only one rank is ahead"),
@@ -435,13 +450,16 @@ def test_job_with_no_remaining_steps_has_no_ettr() -> None:
     ],
 )
 def test_restart_of_progressing_ranks_is_a_false_positive(
-    reason: str, slot: int | None, steps: tuple[int, int], mistaken: int
+    reason: str, slot: int | None, steps: tuple[int, int], false_positives: int
 ) -> None:
     """Progress is detected in the old attempt's last reports, while its ranks are being stopped."""
-    one = trained()
-    one.fails(103, 9)
-    judged = one.entry().model_copy(update={"reason": reason, "slot": slot})
-    one.status = one.status.model_copy(update={"failure_history": (judged,)})
+    scenario = make_trained_job()
+    scenario.fails(103, 9)
+    record = scenario.entry().model_copy(update={"reason": reason, "slot": slot})
+    scenario.status = scenario.status.model_copy(update={"failure_history": (record,)})
     for seconds in (104, 105):
-        one.at(seconds, *(trains(slot, 1, step) for slot, step in enumerate(steps)))
-    assert (one.status.restarts.false_positive, one.entry().false_positive) == (mistaken, bool(mistaken))
+        scenario.at(seconds, *(trains(slot, 1, step) for slot, step in enumerate(steps)))
+    assert (scenario.status.restarts.false_positive, scenario.entry().false_positive) == (
+        false_positives,
+        bool(false_positives),
+    )

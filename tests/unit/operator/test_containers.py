@@ -39,8 +39,8 @@ from tests.unit.operator.planner_cases.fixtures import creates, deletes, disconn
 def test_container_that_cannot_restart_ends_the_attempt(waiting_reason: str, reason: Reason) -> None:
     """The container status overrides the agent's last report."""
     down = pod(1, waiting_reason=waiting_reason, waiting_message="401", exit_message="OOMKilled, exit code 137")
-    of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
-    plan = planner.plan(of)
+    observed = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, 30.0)
+    plan = planner.plan(observed)
     assert (plan.reason, plan.status.state) == (Reason.AGENT_RESTARTED, State.RESTARTING)
     assert "OOMKilled" in plan.message
     after = replace(disconnect_agent(world(job(plan.status), (pod(0), down), {0: quiet(0, 2), 1: trains(1)}), 1, 31.0))
@@ -61,20 +61,20 @@ def test_pod_is_replaced_instead_of_waiting_for_kubelet_backoff(
     container: dict[str, Any], seconds: float, is_replaced: bool
 ) -> None:
     """The kubelet's backoff grows to five minutes and appears late in the pod status."""
-    of = world(job(restarting()), (pod(0), pod(1, **container)), {0: quiet(0, 2), 1: trains(1)})
-    plan = planner.plan(disconnect_agent(of, 1, seconds))
+    observed = world(job(restarting()), (pod(0), pod(1, **container)), {0: quiet(0, 2), 1: trains(1)})
+    plan = planner.plan(disconnect_agent(observed, 1, seconds))
     assert deletes("tiny-1-1")(plan) == is_replaced
     assert is_replaced or plan.recheck_after == 1.0
 
 
-@pytest.mark.parametrize("said", [{}, {1: quiet(1, 2)}])
-def test_pod_is_not_replaced_if_its_agent_crashes_before_ranks_start(said: dict[int, Report]) -> None:
+@pytest.mark.parametrize("reports", [{}, {1: quiet(1, 2)}])
+def test_pod_is_not_replaced_if_its_agent_crashes_before_ranks_start(reports: dict[int, Report]) -> None:
     """Such crashes do not count as restarts, so pods would be recreated forever."""
     down = pod(1, waiting_reason="CrashLoopBackOff", exit_message="OOMKilled, exit code 137")
-    plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}))
-    if said:
+    plan = planner.plan(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **reports}))
+    if reports:
         plan = planner.plan(
-            disconnect_agent(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **said}), 1, 60.0)
+            disconnect_agent(world(job(restarting()), (pod(0), down), {0: quiet(0, 2), **reports}), 1, 60.0)
         )
     assert plan.reason is Reason.POD_FAILED and not deletes("tiny-1-1")(plan)
 
@@ -83,38 +83,40 @@ def test_restarting_container_is_not_a_lost_pod() -> None:
     """The first container restart is fast, and the pod keeps its snapshots."""
     down = pod(1, exit_code=137, exit_message="OOMKilled, exit code 137")
     for seconds in (1.0, 30.0):
-        of = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
-        plan = planner.plan(of)
+        observed = disconnect_agent(world(job(status()), (pod(0), down), {0: trains(0), 1: trains(1)}), 1, seconds)
+        plan = planner.plan(observed)
         assert (plan.reason, plan.status.attempt) == (Reason.AGENT_RESTARTED, 2) and "OOMKilled" in plan.message
-        after = planner.plan(replace(of, job=job(plan.status)))
+        after = planner.plan(replace(observed, job=job(plan.status)))
         assert after.actions == (), "nothing is replaced"
 
 
-def refused(incarnation: int, world_now: World, behind_seconds: float = 0.0) -> Pod:
+def make_rejected_pod(incarnation: int, world_now: World, behind_seconds: float = 0.0) -> Pod:
     """Return a pod that the kubelet rejected because its GPUs and CPUs are on different NUMA nodes."""
-    why = "Resources cannot be allocated with Topology locality"
-    made = pod(1, incarnation, phase="Failed", status_reason="TopologyAffinityError", status_message=why)
-    return replace(made, created_at=world_now.now + timedelta(seconds=behind_seconds))
+    message = "Resources cannot be allocated with Topology locality"
+    created = pod(1, incarnation, phase="Failed", status_reason="TopologyAffinityError", status_message=message)
+    return replace(created, created_at=world_now.now + timedelta(seconds=behind_seconds))
 
 
-@pytest.mark.parametrize(("behind_seconds", "least", "most"), [(0.0, 8, 20), (3600.0, 20, 40)])
-def test_pod_rejected_by_its_node_is_recreated_with_backoff(behind_seconds: float, least: int, most: int) -> None:
+@pytest.mark.parametrize(("behind_seconds", "minimum", "maximum"), [(0.0, 8, 20), (3600.0, 20, 40)])
+def test_pod_rejected_by_its_node_is_recreated_with_backoff(behind_seconds: float, minimum: int, maximum: int) -> None:
     """The scheduler picks the same node again. The operator's clock may be behind the API server's."""
-    waits = status(State.PENDING, 0, ranks_started=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
-    of = world(job(waits), (pod(0),), {0: quiet(0, 0)})
-    made: list[int] = []
+    pending = status(State.PENDING, 0, ranks_started=False, state_since="2026-11-30T12:00:00Z", next_incarnation=2)
+    observed = world(job(pending), (pod(0),), {0: quiet(0, 0)})
+    created: list[int] = []
     reasons: set[Reason] = set()
     for second in range(600):
-        of = replace(of, now=NOW + timedelta(seconds=second))
-        plan = planner.plan(of)
+        observed = replace(observed, now=NOW + timedelta(seconds=second))
+        plan = planner.plan(observed)
         reasons.add(plan.reason)
         new = [action.incarnation for action in plan.actions if isinstance(action, CreatePod)]
-        made += [second] * len(new)
-        gone = {action.uid for action in plan.actions if isinstance(action, DeletePod)}
-        anew = (refused(number, of, behind_seconds) for number in new)
-        pods = (*(one for one in of.pods if one.uid not in gone), *anew)
-        of = replace(of, job=replace(of.job, status=plan.status), pods=pods)
-    assert made[:3] == [0, 1, 2] and least < len(made) < most, "a device plugin that starts late costs seconds"
+        created += [second] * len(new)
+        deleted = {action.uid for action in plan.actions if isinstance(action, DeletePod)}
+        replacements = (make_rejected_pod(number, observed, behind_seconds) for number in new)
+        pods = (*(item for item in observed.pods if item.uid not in deleted), *replacements)
+        observed = replace(observed, job=replace(observed.job, status=plan.status), pods=pods)
+    assert created[:3] == [0, 1, 2] and minimum < len(created) < maximum, (
+        "a device plugin that starts late costs seconds"
+    )
     assert reasons == {Reason.CREATING_PODS, Reason.POD_FAILED}
     assert "node node1 did not take pod tiny-1-" in plan.message and "Topology locality" in plan.message
 
@@ -128,24 +130,24 @@ def test_only_the_first_node_that_fails_to_start_a_pod_is_excluded(refuses: bool
         if refuses
         else {"phase": "Pending", "waiting_reason": "ContainerCreating", "created_at": NOW - timedelta(seconds=700)}
     )
-    waits = restarting(next_incarnation=3, state_since="2026-11-30T11:48:00Z")
+    pending = restarting(next_incarnation=3, state_since="2026-11-30T11:48:00Z")
 
-    def seen(persisted: JobStatus, node: str) -> Plan:
+    def plan_on_node(persisted: JobStatus, node: str) -> Plan:
         stuck = pod(1, 2, node=node, **fields)
-        held_up = {} if refuses else {stuck.uid: "FailedCreatePodSandBox: calico: unauthorized"}
-        of = world(job(persisted), (pod(0), stuck), {0: quiet(0, 2)}, nodes=nodes, startup_warnings=held_up)
-        return planner.plan(replace(of, free_nodes={"other": nodes["other"]}))
+        warnings = {} if refuses else {stuck.uid: "FailedCreatePodSandBox: calico: unauthorized"}
+        observed = world(job(persisted), (pod(0), stuck), {0: quiet(0, 2)}, nodes=nodes, startup_warnings=warnings)
+        return planner.plan(replace(observed, free_nodes={"other": nodes["other"]}))
 
-    left = seen(waits, "bad")
-    assert [(one.node, one.required) for one in left.status.excluded_nodes] == [("bad", False)]
+    left = plan_on_node(pending, "bad")
+    assert [(item.node, item.required) for item in left.status.excluded_nodes] == [("bad", False)]
     assert "it is tried on another node" in left.message and deletes("tiny-1-2")(left), "others may be well there"
-    again = seen(left.status, "other")
+    again = plan_on_node(left.status, "other")
     assert again.status.excluded_nodes == left.status.excluded_nodes and deletes()(again)
     (blamed,) = left.status.excluded_nodes
-    yesterday = waits.model_copy(
+    yesterday = pending.model_copy(
         update={"excluded_nodes": (blamed.model_copy(update={"until": "2026-11-30T16:00:00Z"}),)}
     )
-    assert deletes("tiny-1-2")(seen(yesterday, "other")), "the exclusion is from an earlier start"
+    assert deletes("tiny-1-2")(plan_on_node(yesterday, "other")), "the exclusion is from an earlier start"
 
 
 def test_a_pod_that_only_a_sidecar_keeps_running_is_replaced() -> None:

@@ -18,7 +18,7 @@ NOT_IN = "it has not entered the collective that the other ranks are waiting in:
 
 
 @pytest.mark.parametrize(
-    ("how", "by_records", "by_stacks"),
+    ("cause", "by_records", "by_stacks"),
     [
         ("loop", NOT_CALLED, NOT_IN),
         ("lock", NOT_CALLED, NOT_IN),
@@ -43,18 +43,18 @@ NOT_IN = "it has not entered the collective that the other ranks are waiting in:
         ),
     ],
 )
-def test_recorded_hangs_of_gloo(how: str, by_records: str, by_stacks: str) -> None:
-    hang = recorded(f"gloo-{how}")
-    found = find_suspect(hang.stacks, hang.places)
-    assert found is not None and (found.rank, found.explanation[: len(by_records)]) == (1, by_records)
-    alone = find_suspect([replace(stack, collectives=()) for stack in hang.stacks], hang.places)
-    assert alone is not None and (alone.rank, alone.explanation[: len(by_stacks)]) == (1, by_stacks)
-    unread = find_suspect([replace(stack, frames=()) for stack in hang.stacks], hang.places)
-    assert unread is None if how == "gil" else unread is not None and unread.rank == 1
+def test_recorded_hangs_of_gloo(cause: str, by_records: str, by_stacks: str) -> None:
+    hang = recorded(f"gloo-{cause}")
+    suspect = find_suspect(hang.stacks, hang.places)
+    assert suspect is not None and (suspect.rank, suspect.explanation[: len(by_records)]) == (1, by_records)
+    from_stacks = find_suspect([replace(stack, collectives=()) for stack in hang.stacks], hang.places)
+    assert from_stacks is not None and (from_stacks.rank, from_stacks.explanation[: len(by_stacks)]) == (1, by_stacks)
+    from_records = find_suspect([replace(stack, frames=()) for stack in hang.stacks], hang.places)
+    assert from_records is None if cause == "gil" else from_records is not None and from_records.rank == 1
 
 
 @pytest.mark.parametrize(
-    ("how", "why"),
+    ("cause", "explanation"),
     [
         ("loop", NOT_CALLED),
         ("lock", NOT_CALLED),
@@ -67,11 +67,11 @@ def test_recorded_hangs_of_gloo(how: str, by_records: str, by_stacks: str) -> No
         ("elsewhere", "it is waiting in all_reduce 2, but most ranks are in all_reduce 27 of another process group: "),
     ],
 )
-def test_recorded_hangs_of_nccl(how: str, why: str) -> None:
+def test_recorded_hangs_of_nccl(cause: str, explanation: str) -> None:
     """NCCL calls are asynchronous, so only the flight recorder shows which rank the others wait for."""
-    hang = recorded(f"nccl-{how}")
-    found = find_suspect(hang.stacks, hang.places)
-    assert found is not None and (found.rank, found.explanation[: len(why)]) == (1, why)
+    hang = recorded(f"nccl-{cause}")
+    suspect = find_suspect(hang.stacks, hang.places)
+    assert suspect is not None and (suspect.rank, suspect.explanation[: len(explanation)]) == (1, explanation)
 
 
 def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
@@ -88,16 +88,16 @@ def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
             frames=("ciuic_trainer/train/base/device.py:110 open_device", "ciuic_trainer/train/trainer.py:80 train"),
         ),
     )
-    found = find_suspect(stacks, dict.fromkeys(range(3), (0, 0)))
-    assert found is not None and (found.rank, found.explanation[: len(NOT_IN)]) == (1, NOT_IN)
+    suspect = find_suspect(stacks, dict.fromkeys(range(3), (0, 0)))
+    assert suspect is not None and (suspect.rank, suspect.explanation[: len(NOT_IN)]) == (1, NOT_IN)
 
 
 def test_every_recorded_hang_is_covered() -> None:
     assert len(list(FOLDER.iterdir())) == 18
 
 
-def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, over: bool = False) -> Collective:
-    return Collective(group=group, number=number, operation=operation, completed=over)
+def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, completed: bool = False) -> Collective:
+    return Collective(group=group, number=number, operation=operation, completed=completed)
 
 
 def rank(number: int, *calls: Collective, at: str = "team/train.py:9 item") -> Stack:
@@ -107,56 +107,56 @@ def rank(number: int, *calls: Collective, at: str = "team/train.py:9 item") -> S
 
 def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
     """Build a GPU rank's stack with the given unfinished collectives. Without any, it has no flight recorder data."""
-    return rank(number, *(call(one, group="nccl2:0") for one in pending), at=at)
+    return rank(number, *(call(sequence, group="nccl2:0") for sequence in pending), at=at)
 
 
 @pytest.mark.parametrize(
-    ("stacks", "culprit", "why"),
+    ("stacks", "suspect_rank", "explanation"),
     [
-        ((rank(0, call(8)), rank(1, call(8)), rank(2, call(7, over=True))), 2, "it has not reached all_gather 8"),
+        ((rank(0, call(8)), rank(1, call(8)), rank(2, call(7, completed=True))), 2, "it has not reached all_gather 8"),
         (
-            (rank(0, call(8), call(9)), rank(1, call(7, over=True)), rank(2, call(8))),
+            (rank(0, call(8), call(9)), rank(1, call(7, completed=True)), rank(2, call(8))),
             1,
             "it has not reached all_gather 8",
         ),
         (
             (
                 rank(0, call(8)),
-                rank(1, call(7, over=True), call(3, group="gloo:1")),
-                rank(2, call(7, over=True), call(2, group="gloo:1", over=True)),
+                rank(1, call(7, completed=True), call(3, group="gloo:1")),
+                rank(2, call(7, completed=True), call(2, group="gloo:1", completed=True)),
             ),
             2,
             "it has not reached all_gather 8",
         ),
         (
             (
-                rank(0, call(8), call(2, group="gloo:1", over=True)),
-                rank(1, call(7, over=True), call(3, group="gloo:1")),
+                rank(0, call(8), call(2, group="gloo:1", completed=True)),
+                rank(1, call(7, completed=True), call(3, group="gloo:1")),
             ),
             None,
             "ranks wait for each other in different process groups",
         ),
         (
             (
-                rank(0, call(7, over=True), call(3, group="gloo:1")),
-                rank(1, call(8), call(2, group="gloo:1", over=True)),
-                rank(2, call(7, over=True), call(3, group="gloo:1")),
+                rank(0, call(7, completed=True), call(3, group="gloo:1")),
+                rank(1, call(8), call(2, group="gloo:1", completed=True)),
+                rank(2, call(7, completed=True), call(3, group="gloo:1")),
             ),
             1,
             "it is waiting in all_gather 8, but most ranks are in all_gather 3 of another process group",
         ),
         (
             (
-                rank(0, call(8, group="gloo:0"), call(30, group="nccl:0", over=True)),
-                rank(1, call(7, group="gloo:0", over=True), call(30, group="nccl:0", over=True)),
+                rank(0, call(8, group="gloo:0"), call(30, group="nccl:0", completed=True)),
+                rank(1, call(7, group="gloo:0", completed=True), call(30, group="nccl:0", completed=True)),
             ),
             1,
             "it has not reached all_gather 8",
         ),
         (
             (
-                *(rank(number, call(8), call(2, group="gloo:1", over=True)) for number in (0, 1)),
-                *(rank(number, call(7, over=True), call(3, group="gloo:1")) for number in (2, 3)),
+                *(rank(number, call(8), call(2, group="gloo:1", completed=True)) for number in (0, 1)),
+                *(rank(number, call(7, completed=True), call(3, group="gloo:1")) for number in (2, 3)),
             ),
             None,
             "ranks wait for each other in different process groups",
@@ -172,13 +172,15 @@ def gpu(number: int, *pending: int, at: str = "team/train.py:9 item") -> Stack:
         "two against two",
     ],
 )
-def test_suspect_is_found_from_flight_recorder_data(stacks: tuple[Stack, ...], culprit: int | None, why: str) -> None:
-    found = find_suspect(stacks, {})
-    assert found is not None and found.rank == culprit and found.explanation.startswith(why)
+def test_suspect_is_found_from_flight_recorder_data(
+    stacks: tuple[Stack, ...], suspect_rank: int | None, explanation: str
+) -> None:
+    suspect = find_suspect(stacks, {})
+    assert suspect is not None and suspect.rank == suspect_rank and suspect.explanation.startswith(explanation)
 
 
 @pytest.mark.parametrize(
-    ("story", "stacks", "culprit"),
+    ("scenario", "stacks", "suspect_rank"),
     [
         (
             "a link fails and one rank has no records",
@@ -208,10 +210,10 @@ def test_suspect_is_found_from_flight_recorder_data(stacks: tuple[Stack, ...], c
     ],
 )
 def test_suspect_is_found_with_asynchronous_gpu_collectives(
-    story: str, stacks: tuple[Stack, ...], culprit: int | None
+    scenario: str, stacks: tuple[Stack, ...], suspect_rank: int | None
 ) -> None:
-    found = find_suspect(stacks, {})
-    assert (found.rank if found is not None else None) == culprit, story
+    suspect = find_suspect(stacks, {})
+    assert (suspect.rank if suspect is not None else None) == suspect_rank, scenario
 
 
 def test_storage_wait_is_detected_while_other_ranks_wait_on_gpus() -> None:
@@ -222,50 +224,52 @@ def test_storage_wait_is_detected_while_other_ranks_wait_on_gpus() -> None:
 
 def test_collective_entered_by_all_ranks_is_ignored() -> None:
     """Its completion may never be recorded, so later collectives or stack traces decide."""
-    waits, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 crunch"
-    lacks = find_suspect((rank(0, call(2), call(8), at=waits), rank(1, call(2), call(7, over=True), at=waits)), {})
-    assert lacks is not None and (lacks.rank, lacks.explanation[:31]) == (1, "it has not reached all_gather 8")
-    elsewhere = find_suspect((rank(0, call(8), at=waits), rank(1, call(8), at=loops)), {})
+    wait_frame, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 crunch"
+    missing = find_suspect(
+        (rank(0, call(2), call(8), at=wait_frame), rank(1, call(2), call(7, completed=True), at=wait_frame)), {}
+    )
+    assert missing is not None and (missing.rank, missing.explanation[:31]) == (1, "it has not reached all_gather 8")
+    elsewhere = find_suspect((rank(0, call(8), at=wait_frame), rank(1, call(8), at=loops)), {})
     assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py crunch")
 
 
 def test_rank_with_fewer_queued_collectives_is_not_a_suspect() -> None:
     """Rank 0 synchronizes to print the loss, while the other ranks enqueue more collectives."""
-    goes_on = (call(8), call(9, "all_reduce"), call(10))
-    stacks = (rank(0, call(7, over=True), call(8)), *(rank(number, *goes_on) for number in (1, 2, 3)))
+    queued = (call(8), call(9, "all_reduce"), call(10))
+    stacks = (rank(0, call(7, completed=True), call(8)), *(rank(number, *queued) for number in (1, 2, 3)))
     assert find_suspect(stacks, {}) is None
 
 
 def test_rank_blocked_in_another_group_is_not_a_suspect() -> None:
     """Ranks 0 and 3 are partitioned and wait for each other, while the other ranks wait for them."""
-    waits = "torch/distributed/distributed_c10d.py:7 all_reduce"
-    held = [rank(number, call(4, group="gloo:1"), call(3, over=True), at=waits) for number in (0, 3)]
-    others = [rank(number, call(4, group="2", over=True), call(4), at=waits) for number in (1, 2)]
-    assert find_suspect((*held, *others), {0: (5, 0), 1: (5, 1), 2: (5, 1), 3: (5, 0)}) is None
+    wait_frame = "torch/distributed/distributed_c10d.py:7 all_reduce"
+    blocked = [rank(number, call(4, group="gloo:1"), call(3, completed=True), at=wait_frame) for number in (0, 3)]
+    others = [rank(number, call(4, group="2", completed=True), call(4), at=wait_frame) for number in (1, 2)]
+    assert find_suspect((*blocked, *others), {0: (5, 0), 1: (5, 1), 2: (5, 1), 3: (5, 0)}) is None
 
 
 def test_rank_in_a_collective_that_others_completed_is_the_suspect() -> None:
     """The other ranks report only their pending and latest collectives, not the completed one."""
-    stuck = rank(0, call(6, over=True), call(7, over=True), call(8))
-    found = find_suspect((stuck, *(rank(number, call(9), call(10)) for number in (1, 2, 3))), {})
-    assert found is not None and found.rank == 0
+    stuck = rank(0, call(6, completed=True), call(7, completed=True), call(8))
+    suspect = find_suspect((stuck, *(rank(number, call(9), call(10)) for number in (1, 2, 3))), {})
+    assert suspect is not None and suspect.rank == 0
 
 
 def test_lagging_rank_is_the_suspect_in_a_two_rank_deadlock() -> None:
-    waits = "torch/distributed/distributed_c10d.py:7 all_gather"
+    wait_frame = "torch/distributed/distributed_c10d.py:7 all_gather"
     stacks = (
-        rank(0, call(8), call(2, group="gloo:1", over=True), at=waits),
-        rank(1, call(7, over=True), call(3, group="gloo:1"), at=waits),
+        rank(0, call(8), call(2, group="gloo:1", completed=True), at=wait_frame),
+        rank(1, call(7, completed=True), call(3, group="gloo:1"), at=wait_frame),
     )
     behind = find_suspect(stacks, {0: (5, 1), 1: (5, 0)})
     assert behind is not None and (behind.rank, behind.explanation[:20]) == (1, "it is behind the oth")
 
 
 def test_lagging_rank_is_the_suspect_in_a_two_rank_mismatch() -> None:
-    waits = "torch/distributed/distributed_c10d.py:{} {}"
+    wait_frame = "torch/distributed/distributed_c10d.py:{} {}"
     stacks = (
-        rank(0, call(8), at=waits.format(1, "all_gather")),
-        rank(1, call(8, "barrier"), at=waits.format(2, "barrier")),
+        rank(0, call(8), at=wait_frame.format(1, "all_gather")),
+        rank(1, call(8, "barrier"), at=wait_frame.format(2, "barrier")),
     )
     behind = find_suspect(stacks, {0: (5, 1), 1: (5, 0)})
     assert behind is not None and behind.rank == 1
@@ -274,10 +278,10 @@ def test_lagging_rank_is_the_suspect_in_a_two_rank_mismatch() -> None:
 
 def test_unreadable_rank_is_a_suspect_only_if_blocked_in_the_kernel() -> None:
     """A stack can also be unreadable for harmless reasons, such as a process that is not Python."""
-    waits = Stack(rank=0, process_state="S", frames=("torch/distributed/distributed_c10d.py:7 wait",))
-    held = find_suspect((waits, Stack(rank=1, process_state="D")), {})
-    assert held is not None and (held.rank, held.location) == (1, "kernel")
-    assert find_suspect((waits, Stack(rank=1, process_state="S")), {}) is None
+    wait_frame = Stack(rank=0, process_state="S", frames=("torch/distributed/distributed_c10d.py:7 wait",))
+    blocked = find_suspect((wait_frame, Stack(rank=1, process_state="D")), {})
+    assert blocked is not None and (blocked.rank, blocked.location) == (1, "kernel")
+    assert find_suspect((wait_frame, Stack(rank=1, process_state="S")), {}) is None
 
 
 def test_download_module_exists_in_the_trainer() -> None:

@@ -42,11 +42,11 @@ class Rank:
     def first_open(self) -> Call | None:
         return next((call for call, _, _ in self.called if call not in self.left), None)
 
-    def goes_on(self, program: list[tuple[str, str]], groups: dict[str, list[Group]], stops_at: int) -> Iterator[None]:
+    def advance(self, program: list[tuple[str, str]], groups: dict[str, list[Group]], stops_at: int) -> Iterator[None]:
         while self.at < min(stops_at, len(program)):
             axis, operation = program[self.at]
-            wants = axis == RESULT or (axis == PRINTED and self.number == 0)
-            if wants and self.first_open() is not None:
+            synchronizes = axis == RESULT or (axis == PRINTED and self.number == 0)
+            if synchronizes and self.first_open() is not None:
                 return
             if axis in groups:
                 group = next(ranks for ranks in groups[axis] if self.number in ranks)
@@ -55,7 +55,7 @@ class Rank:
             self.at += 1
             yield
 
-    def told(self) -> Stack:
+    def build_stack(self) -> Stack:
         calls = [
             Collective(group=f"nccl2:{axis}{group}", number=number, operation=operation, completed=call in self.left)
             for call, operation, _ in self.called
@@ -68,40 +68,40 @@ class Rank:
 
 def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, list[Stack]]:
     """Simulate a hang and return the faulty rank and the final stacks of all ranks."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     lines = [*groups] * 4 + [RESULT, PRINTED]
-    program = [(chance.choice(lines), chance.choice(OPERATIONS)) for _ in range(60)]
-    guilty, fails_at = chance.randrange(RANKS), chance.choice([n for n in range(20, 50) if program[n][0] in groups])
+    program = [(rng.choice(lines), rng.choice(OPERATIONS)) for _ in range(60)]
+    faulty_rank, fails_at = rng.randrange(RANKS), rng.choice([n for n in range(20, 50) if program[n][0] in groups])
     ranks = [Rank(number) for number in range(RANKS)]
     moved = True
     while moved:
-        stops = {guilty: fails_at} if cause == "a rank stops" else {}
-        moved = any([*rank.goes_on(program, groups, stops.get(rank.number, 60))] for rank in ranks)
+        stops = {faulty_rank: fails_at} if cause == "a rank stops" else {}
+        moved = any([*rank.advance(program, groups, stops.get(rank.number, 60))] for rank in ranks)
         for rank in ranks:
             call = rank.first_open()
             if call is None:
                 continue
             members = [ranks[number] for number in call[1]]
             together = all(call in member.left or member.first_open() == call for member in members)
-            line = next(at for made, _, at in rank.called if made == call)
-            fails = cause != "a rank stops" and guilty in call[1] and line == fails_at
-            leaves = cause == "all others have left" and rank.number != guilty
+            line = next(at for enqueued, _, at in rank.called if enqueued == call)
+            fails = cause != "a rank stops" and faulty_rank in call[1] and line == fails_at
+            leaves = cause == "all others have left" and rank.number != faulty_rank
             if together and (not fails or leaves):
                 rank.left.add(call)
                 moved = True
-    return guilty, [rank.told() for rank in ranks]
+    return faulty_rank, [rank.build_stack() for rank in ranks]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
-    ("cause", "mostly"), [("a rank stops", "guilty"), ("the network fails", "nobody"), ("all others have left", None)]
+    ("cause", "expected"), [("a rank stops", "guilty"), ("the network fails", "nobody"), ("all others have left", None)]
 )
-def test_healthy_rank_is_never_the_suspect(layout: str, cause: str, mostly: str | None) -> None:
-    said: Counter[str] = Counter()
+def test_healthy_rank_is_never_the_suspect(layout: str, cause: str, expected: str | None) -> None:
+    outcomes: Counter[str] = Counter()
     for seed in range(SEEDS):
-        guilty, stacks = hang(seed, LAYOUTS[layout], cause)
-        found = find_suspect(stacks, {})
-        rank = found.rank if found is not None else None
-        assert rank in (None, guilty), (seed, found, stacks)
-        said["nobody" if rank is None else "guilty"] += 1
-    assert mostly is None or said == {mostly: SEEDS}
+        faulty_rank, stacks = hang(seed, LAYOUTS[layout], cause)
+        suspect = find_suspect(stacks, {})
+        rank = suspect.rank if suspect is not None else None
+        assert rank in (None, faulty_rank), (seed, suspect, stacks)
+        outcomes["nobody" if rank is None else "guilty"] += 1
+    assert expected is None or outcomes == {expected: SEEDS}

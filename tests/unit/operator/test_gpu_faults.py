@@ -4,7 +4,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from msgspec.structs import replace as changed
+from msgspec.structs import replace as replace_struct
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
@@ -44,29 +44,32 @@ QUICK = status(
 FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
 
 
-def beside(fault: GpuFault, unmoved_seconds: float) -> Report:
-    ranks = (RankState(rank=1, phase=Phase.STEP, step=17, stalled_seconds=unmoved_seconds),)
+def report_with_fault(fault: GpuFault, stalled_seconds: float) -> Report:
+    ranks = (RankState(rank=1, phase=Phase.STEP, step=17, stalled_seconds=stalled_seconds),)
     return trains(1, ranks=ranks, gpu_faults=(fault,))
 
 
-def decided(*reports: Report, of: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
+def plan_for(*reports: Report, target: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
     nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", *free)}
-    found = {name: nodes[name] for name in free}
-    return planner.plan(world(of or job(QUICK), PODS, dict(enumerate(reports)), nodes=nodes, free_nodes=found))
+    free_nodes = {name: nodes[name] for name in free}
+    return planner.plan(world(target or job(QUICK), PODS, dict(enumerate(reports)), nodes=nodes, free_nodes=free_nodes))
 
 
-def after_stacks(*reports: Report, of: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
+def plan_after_diagnostics(*reports: Report, target: Job | None = None, free: tuple[str, ...] = ()) -> Plan:
     """Return the plan after every agent has uploaded the requested diagnostics."""
-    first = decided(*reports, of=of, free=free)
+    first = plan_for(*reports, target=target, free=free)
     assert (first.reason, first.status.attempt) == (Reason.STALLED, 1)
     assert {directive.diagnostics_request_id for directive in first.directives.values()} == {1}
-    kept = [changed(one, diagnostics=Diagnostics(attempt=1, request_id=1, uri="s3://b/stacks.json")) for one in reports]
-    second = decided(*kept, of=replace(of or job(), status=first.status), free=free)
+    uploaded = [
+        replace_struct(item, diagnostics=Diagnostics(attempt=1, request_id=1, uri="s3://b/stacks.json"))
+        for item in reports
+    ]
+    second = plan_for(*uploaded, target=replace(target or job(), status=first.status), free=free)
     assert second.status.last_failure is None or second.status.last_failure.diagnostics_uri == "s3://b/stacks.json"
     return second
 
 
-def told(plan: Plan) -> str:
+def get_warning(plan: Plan) -> str:
     return next((c.message for c in plan.status.conditions if c.type == "GpuFault" and c.status == "True"), "")
 
 
@@ -84,7 +87,7 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "unmoved_seconds", "words"),
+    ("fault", "stalled_seconds", "expected"),
     [
         (
             UNCONTAINED,
@@ -105,22 +108,22 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (ILLEGAL_ACCESS, 29.0, ""),
     ],
 )
-def test_progressing_ranks_are_not_restarted(fault: GpuFault, unmoved_seconds: float, words: str) -> None:
-    plan = decided(trains(0), beside(fault, unmoved_seconds))
+def test_progressing_ranks_are_not_restarted(fault: GpuFault, stalled_seconds: float, expected: str) -> None:
+    plan = plan_for(trains(0), report_with_fault(fault, stalled_seconds))
     assert plan.reason is Reason.TRAINING
-    assert told(plan).startswith(words) and bool(told(plan)) == bool(words)
+    assert get_warning(plan).startswith(expected) and bool(get_warning(plan)) == bool(expected)
 
 
 def test_unresponsive_driver_does_not_change_the_degraded_gpu_warning() -> None:
-    worn = GpuFault(gpu=0, recovery=4)
-    busy = trains(1, gpu_faults=(worn, GpuFault(gpu=0, unresponsive=True)))
-    assert told(decided(trains(0), beside(worn, 1.0))) == told(decided(trains(0), busy))
+    degraded = GpuFault(gpu=0, recovery=4)
+    busy = trains(1, gpu_faults=(degraded, GpuFault(gpu=0, unresponsive=True)))
+    assert get_warning(plan_for(trains(0), report_with_fault(degraded, 1.0))) == get_warning(plan_for(trains(0), busy))
 
 
 def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
-    plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0), free=("node2",))
+    plan = plan_after_diagnostics(trains(0), report_with_fault(UNCONTAINED, 31.0), free=("node2",))
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
-    assert [one.node for one in plan.status.excluded_nodes] == ["node1"]
+    assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith("(slot 1, pod tiny-1-1, node node1); its pods go to another node")
 
 
@@ -130,17 +133,17 @@ def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
         return trains(0, ranks=broken, gpu_faults=(UNCONTAINED,)), trains(1, ranks=other)
 
     script = job(status(), command=("python", "train.py"))
-    assert after_stacks(*silent_for(900.0, 310.0), of=script).reason is Reason.GPU_FAULT
-    assert decided(*silent_for(900.0, 290.0), of=script).reason is Reason.TRAINING
+    assert plan_after_diagnostics(*silent_for(900.0, 310.0), target=script).reason is Reason.GPU_FAULT
+    assert plan_for(*silent_for(900.0, 290.0), target=script).reason is Reason.TRAINING
 
 
 def test_finished_rank_is_not_stalled() -> None:
     done = RankState(rank=1, phase=Phase.EXIT, step=100, exit_code=0, stalled_seconds=60.0)
-    assert decided(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
+    assert plan_for(trains(0), trains(1, ranks=(done,), gpu_faults=(UNCONTAINED,))).reason is Reason.TRAINING
 
 
 def test_ranks_restart_in_place_if_no_node_is_free() -> None:
-    plan = after_stacks(trains(0), beside(UNCONTAINED, 31.0))
+    plan = plan_after_diagnostics(trains(0), report_with_fault(UNCONTAINED, 31.0))
     assert (plan.reason, plan.status.excluded_nodes) == (Reason.GPU_FAULT, ())
 
 
@@ -150,18 +153,18 @@ def test_ranks_do_not_start_on_a_failed_gpu() -> None:
     reports = [
         quiet(slot, 2, local_checkpoints=(checkpoint(16),), run=run_state(2) if slot == 0 else None) for slot in (0, 1)
     ]
-    broken = changed(reports[1], gpu_faults=(wants_reset,))
-    waits = decided(reports[0], broken, of=job(restarting()))
+    broken = replace_struct(reports[1], gpu_faults=(wants_reset,))
+    waits = plan_for(reports[0], broken, target=job(restarting()))
     assert (waits.reason, waits.status.state, waits.status.ranks_started) == (Reason.GPU_FAULT, State.RESTARTING, False)
     assert waits.message == (
         "GPU 3 has failed: the driver requests recovery; reset the GPU (nvidia-smi -r) (slot 1, pod tiny-1-1, node node1); no other node"
         " is free: the job goes on by itself when the GPU is well, or one is"
     )
     waiting = job(waits.status)
-    leaves = decided(reports[0], broken, of=waiting, free=("node2",))
-    assert [one.node for one in leaves.status.excluded_nodes] == ["node1"]
-    assert decided(reports[0], broken, of=job(leaves.status), free=("node2",)).reason is Reason.SAVING_CHECKPOINT
-    assert decided(*reports, of=waiting).status.ranks_started, "it was reset"
+    leaves = plan_for(reports[0], broken, target=waiting, free=("node2",))
+    assert [item.node for item in leaves.status.excluded_nodes] == ["node1"]
+    assert plan_for(reports[0], broken, target=job(leaves.status), free=("node2",)).reason is Reason.SAVING_CHECKPOINT
+    assert plan_for(*reports, target=waiting).status.ranks_started, "it was reset"
 
 
 @pytest.mark.parametrize(("minutes", "leaves"), [(9, False), (10, True)])
@@ -172,21 +175,21 @@ def test_relaxed_node_exclusion_is_retried_after_ten_minutes(minutes: int, leave
         node="node1", reason=ExclusionReason.GPU_FAULT, message="a GPU was broken", until=until, required=False
     )
     reports = quiet(0, 2), quiet(1, 2, gpu_faults=(GpuFault(gpu=3, recovery=1),))
-    plan = decided(*reports, of=job(restarting(excluded_nodes=(last_choice,))), free=("node2",))
-    assert [one.required for one in plan.status.excluded_nodes] == [leaves]
+    plan = plan_for(*reports, target=job(restarting(excluded_nodes=(last_choice,))), free=("node2",))
+    assert [item.required for item in plan.status.excluded_nodes] == [leaves]
 
 
 @pytest.mark.parametrize(("fault", "reason", "slot"), [(UNCONTAINED, "GpuFault", 1), (ILLEGAL_ACCESS, "RankFailed", 0)])
 def test_failed_gpu_is_blamed_for_a_rank_failure_in_another_pod(fault: GpuFault, reason: str, slot: int) -> None:
-    plan = decided(ended(0, 1, failure=FAILED), beside(fault, 1.0))
+    plan = plan_for(ended(0, 1, failure=FAILED), report_with_fault(fault, 1.0))
     assert plan.status.last_failure is not None
     assert (plan.status.last_failure.reason, plan.status.last_failure.slot) == (reason, slot)
 
 
 @pytest.mark.parametrize("fields", [{"watchdog": False}, {"mode": "Notify"}])
 def test_gpu_fault_is_only_reported_if_restarts_are_disabled(fields: dict[str, Any]) -> None:
-    one = job(QUICK, watchdog=fields.get("watchdog", True))
+    item = job(QUICK, watchdog=fields.get("watchdog", True))
     if "mode" in fields:
-        one = replace(one, spec=one.spec.model_copy(update={"watchdog": Watchdog.model_validate(fields)}))
-    plan = decided(trains(0), beside(UNCONTAINED, 31.0), of=one)
-    assert plan.reason is Reason.TRAINING and told(plan)
+        item = replace(item, spec=item.spec.model_copy(update={"watchdog": Watchdog.model_validate(fields)}))
+    plan = plan_for(trains(0), report_with_fault(UNCONTAINED, 31.0), target=item)
+    assert plan.reason is Reason.TRAINING and get_warning(plan)

@@ -155,14 +155,14 @@ def test_memory_tier_includes_peer_replicas() -> None:
     assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "a single pod has no peer"
     assert find_memory_tier_error(with_peers(2)) is None
     three = with_peers(2, sizeLimit=str(memory_tier_bytes(job())))
-    said = find_memory_tier_error(three) or ""
-    assert "but 5 shards of each" in said and said.endswith("or set checkpoint.memory.peers to 0")
+    message = find_memory_tier_error(three) or ""
+    assert "but 5 shards of each" in message and message.endswith("or set checkpoint.memory.peers to 0")
 
 
 def test_merge_does_not_modify_its_inputs() -> None:
-    base, over = {"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]}
-    assert merge_template(base, over) == {"a": {"b": 1, "c": 2}, "list": [2]}
-    assert (base, over) == ({"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]})
+    base, overrides = {"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]}
+    assert merge_template(base, overrides) == {"a": {"b": 1, "c": 2}, "list": [2]}
+    assert (base, overrides) == ({"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]})
 
 
 def test_user_volume_replaces_the_default_volume() -> None:
@@ -170,16 +170,16 @@ def test_user_volume_replaces_the_default_volume() -> None:
     claim = {"name": "cache", "persistentVolumeClaim": {"claimName": "fast"}}
     template = {"spec": {"volumes": [claim, {"name": "shm", "emptyDir": {"sizeLimit": "2Gi"}}]}}
     volumes = {
-        one["name"]: one
-        for one in build_rank_pod(job(podTemplate=template, cache={}), 0, 0, PLATFORM)["spec"]["volumes"]
+        item["name"]: item
+        for item in build_rank_pod(job(podTemplate=template, cache={}), 0, 0, PLATFORM)["spec"]["volumes"]
     }
     assert volumes["cache"] == claim and volumes["shm"]["emptyDir"] == {"medium": "Memory", "sizeLimit": "2Gi"}
 
 
 def test_host_network_uses_cluster_dns() -> None:
     def policy(**spec: Any) -> str | None:
-        found: str | None = build_rank_pod(job(podTemplate={"spec": spec}), 0, 0, PLATFORM)["spec"].get("dnsPolicy")
-        return found
+        result: str | None = build_rank_pod(job(podTemplate={"spec": spec}), 0, 0, PLATFORM)["spec"].get("dnsPolicy")
+        return result
 
     assert policy(hostNetwork=True) == "ClusterFirstWithHostNet" and policy() is None
     assert policy(hostNetwork=True, dnsPolicy="None") == "None"
@@ -220,16 +220,16 @@ def test_excluded_nodes_are_added_to_every_selector_term() -> None:
     def terms(**fields: Any) -> list[dict[str, Any]]:
         pod = build_rank_pod(replace(job(**fields), avoid_nodes=("node7", "node9")), 0, 0, PLATFORM)
         required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-        found: list[dict[str, Any]] = required["nodeSelectorTerms"]
-        return found
+        result: list[dict[str, Any]] = required["nodeSelectorTerms"]
+        return result
 
-    off = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in ("node7", "node9")]
-    assert terms() == [{"matchFields": off}]
+    exclusion = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in ("node7", "node9")]
+    assert terms() == [{"matchFields": exclusion}]
     zones = [[{"key": "zone", "operator": "In", "values": [zone]}] for zone in "ab"]
     given = {"nodeSelectorTerms": [{"matchExpressions": zone} for zone in zones]}
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": given}}
     template = {"spec": {"affinity": affinity}}
-    assert terms(podTemplate=template) == [{"matchExpressions": zone, "matchFields": off} for zone in zones]
+    assert terms(podTemplate=template) == [{"matchExpressions": zone, "matchFields": exclusion} for zone in zones]
     assert "affinity" not in build_rank_pod(job(), 0, 0, PLATFORM)["spec"]
     stray = {"metadata": {"annotations": {"ciuic.io/avoid-nodes": "node7"}}}
     assert (
@@ -249,20 +249,23 @@ def test_node_exclusions_become_required_or_preferred_affinity() -> None:
         body = build_rank_pod(
             replace(job(status(excluded_nodes=(failed,)), **fields), avoid_nodes=("node7",)), 0, 0, PLATFORM
         )
-        found: dict[str, Any] = body["spec"]["affinity"]["nodeAffinity"]
-        return found | {"told": body["metadata"]["annotations"]["ciuic.io/avoid-nodes"]}
+        result: dict[str, Any] = body["spec"]["affinity"]["nodeAffinity"]
+        return result | {"annotation": body["metadata"]["annotations"]["ciuic.io/avoid-nodes"]}
 
-    def off(*nodes: str) -> dict[str, Any]:
+    def exclusion(*nodes: str) -> dict[str, Any]:
         return {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]}
 
     required, preferred = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
-    assert affinity(True) == {required: {"nodeSelectorTerms": [off("node7", "node8")]}, "told": "node7,node8"}
-    given = {"weight": 1, "preference": off("node1")}
+    assert affinity(True) == {
+        required: {"nodeSelectorTerms": [exclusion("node7", "node8")]},
+        "annotation": "node7,node8",
+    }
+    given = {"weight": 1, "preference": exclusion("node1")}
     template = {"spec": {"affinity": {"nodeAffinity": {preferred: [given]}}}}
     assert affinity(False, podTemplate=template) == {
-        required: {"nodeSelectorTerms": [off("node7")]},
-        preferred: [given, {"weight": 100, "preference": off("node8")}],
-        "told": "node7",
+        required: {"nodeSelectorTerms": [exclusion("node7")]},
+        preferred: [given, {"weight": 100, "preference": exclusion("node8")}],
+        "annotation": "node7",
     }
 
 
@@ -272,7 +275,7 @@ def test_only_the_chart_allows_chaos() -> None:
     def allowed(platform: Platform) -> tuple[Any, bool]:
         pod = build_rank_pod(job(podTemplate=template), 0, 0, platform)
         (trainer,) = pod["spec"]["containers"]
-        (config,) = [one["value"] for one in trainer["env"] if one["name"] == agent_config.ENV]
+        (config,) = [item["value"] for item in trainer["env"] if item["name"] == agent_config.ENV]
         return pod["metadata"]["annotations"].get("ciuic.io/chaos"), agent_config.decode(config).chaos
 
     assert allowed(PLATFORM) == (None, False)

@@ -14,104 +14,104 @@ from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO,
 from tests.support.builders import NOW, PODS, JobStatus, job, status, trains, world
 
 
-def working(slot: int, *seconds: float, load: float = 0.5) -> Report:
+def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
     """Build a report with one rank for each given compute time."""
     first = slot * len(seconds)
     ranks = tuple(
-        RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=one)
-        for index, one in enumerate(seconds)
+        RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=duration)
+        for index, duration in enumerate(seconds)
     )
     return trains(slot, ranks=ranks, load=load)
 
 
 @dataclass
-class Story:
+class Scenario:
     status: JobStatus = field(default_factory=status)
 
     def at(self, seconds: float, *reports: Report) -> Plan:
         spec = job().spec.model_copy(update={"ranks_per_node": len(reports[0].ranks)})
-        seen = world(replace(job(self.status), spec=spec), PODS, dict(enumerate(reports)))
-        plan = planner.plan(replace(seen, now=NOW + timedelta(seconds=seconds)))
+        observed = world(replace(job(self.status), spec=spec), PODS, dict(enumerate(reports)))
+        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds)))
         self.status = JobStatus.model_validate(plan.status.to_json())
         assert plan.reason is Reason.TRAINING
         return plan
 
     @property
-    def told(self) -> str:
+    def warning(self) -> str:
         return next((c.message for c in self.status.conditions if c.type == "SlowRank" and c.status == "True"), "")
 
 
 def test_sustained_straggler_is_reported_once() -> None:
-    story = Story()
-    alike, slow = working(0, 0.10, 0.11), working(1, 0.10, 0.18, load=2.3)
-    story.at(0, alike, slow)
-    story.at(SUSTAINED_SECONDS - 1, alike, slow)
-    assert story.told == ""
-    plan = story.at(SUSTAINED_SECONDS, alike, slow)
-    assert story.told.startswith(
+    scenario = Scenario()
+    normal, slow = make_report(0, 0.10, 0.11), make_report(1, 0.10, 0.18, load=2.3)
+    scenario.at(0, normal, slow)
+    scenario.at(SUSTAINED_SECONDS - 1, normal, slow)
+    assert scenario.warning == ""
+    plan = scenario.at(SUSTAINED_SECONDS, normal, slow)
+    assert scenario.warning.startswith(
         "rank 3 (slot 1, pod tiny-1-1, node node1) takes 1.8 times as long to compute as the other ranks and slows down the job;"
         " its node has 2.3 runnable processes per CPU; nothing is restarted for it"
     )
     assert [action.reason for action in plan.actions if isinstance(action, EmitEvent)] == [Reason.SLOW_RANK]
-    assert story.at(SUSTAINED_SECONDS + 60, alike, working(1, 0.10, 0.25)).actions == ()
-    story.at(SUSTAINED_SECONDS + 61, alike, working(1, 0.10, 0.10))
-    assert story.told == ""
+    assert scenario.at(SUSTAINED_SECONDS + 60, normal, make_report(1, 0.10, 0.25)).actions == ()
+    scenario.at(SUSTAINED_SECONDS + 61, normal, make_report(1, 0.10, 0.10))
+    assert scenario.warning == ""
 
 
 @pytest.mark.parametrize(("times", "stays"), [(RECOVERY_RATIO + 0.01, True), (RECOVERY_RATIO - 0.01, False)])
 def test_straggler_is_cleared_below_the_recovery_ratio(times: float, stays: bool) -> None:
-    story = Story()
+    scenario = Scenario()
     for seconds in (0, SUSTAINED_SECONDS):
-        story.at(seconds, working(0, 1.0), working(1, DETECTION_RATIO + 0.01))
-    story.at(SUSTAINED_SECONDS + 1, working(0, 1.0), working(1, times))
-    assert bool(story.told) == stays
+        scenario.at(seconds, make_report(0, 1.0), make_report(1, DETECTION_RATIO + 0.01))
+    scenario.at(SUSTAINED_SECONDS + 1, make_report(0, 1.0), make_report(1, times))
+    assert bool(scenario.warning) == stays
 
 
 def test_slowdown_is_updated_without_a_new_event() -> None:
-    story, figures = Story(), []
+    scenario, percentages = Scenario(), []
     for seconds, times in enumerate((1.4, 1.4, 1.5, 6.0, 6.3, 2.0)):
-        plan = story.at(seconds * SUSTAINED_SECONDS, working(0, 1.0), working(1, times))
-        assert story.status.slow_rank is not None
-        figures.append(story.status.slow_rank.percent)
+        plan = scenario.at(seconds * SUSTAINED_SECONDS, make_report(0, 1.0), make_report(1, times))
+        assert scenario.status.slow_rank is not None
+        percentages.append(scenario.status.slow_rank.percent)
         assert bool(plan.actions) == (seconds == 1)
-    assert figures == [140, 140, 140, 600, 600, 200]
+    assert percentages == [140, 140, 140, 600, 600, 200]
 
 
 def test_straggler_does_not_alternate_between_equally_slow_ranks() -> None:
     """The slowest rank changes with every report."""
-    story, names = Story(), set()
+    scenario, names = Scenario(), set()
     for seconds in range(0, 300, 10):
         more = 0.02 if seconds // 10 % 2 else 0.0
-        story.at(seconds, working(0, 1.0, 1.0, 1.0, 1.0), working(1, 1.0, 1.0, 1.6 + more, 1.61))
-        names.add(story.told[:7])
+        scenario.at(seconds, make_report(0, 1.0, 1.0, 1.0, 1.0), make_report(1, 1.0, 1.0, 1.6 + more, 1.61))
+        names.add(scenario.warning[:7])
     assert names == {"", "rank 7 "}
 
 
 def test_much_slower_rank_replaces_the_straggler() -> None:
-    story = Story()
+    scenario = Scenario()
     for seconds in range(0, 300, 10):
-        story.at(seconds, working(0, 1.0, 1.0), working(1, 1.4, 1.0 if seconds < 100 else 4.0))
-    assert story.told.startswith("rank 3 ")
+        scenario.at(seconds, make_report(0, 1.0, 1.0), make_report(1, 1.4, 1.0 if seconds < 100 else 4.0))
+    assert scenario.warning.startswith("rank 3 ")
 
 
 def test_alternating_slow_ranks_are_not_reported() -> None:
-    story = Story()
+    scenario = Scenario()
     for seconds in range(0, 300, 30):
         slow = seconds // 30 % 2
-        story.at(seconds, working(0, 2.0 if slow else 1.0), working(1, 1.0 if slow else 2.0))
-    assert story.told == ""
+        scenario.at(seconds, make_report(0, 2.0 if slow else 1.0), make_report(1, 1.0 if slow else 2.0))
+    assert scenario.warning == ""
 
 
 def test_missing_report_keeps_the_straggler() -> None:
-    story = Story()
+    scenario = Scenario()
     for seconds in (0, SUSTAINED_SECONDS):
-        story.at(seconds, working(0, 1.0), working(1, 2.0))
-    story.at(SUSTAINED_SECONDS + 1, working(0, 1.0))
-    assert story.told
+        scenario.at(seconds, make_report(0, 1.0), make_report(1, 2.0))
+    scenario.at(SUSTAINED_SECONDS + 1, make_report(0, 1.0))
+    assert scenario.warning
 
 
 def test_no_straggler_without_compute_times() -> None:
-    story = Story()
+    scenario = Scenario()
     for seconds in (0, SUSTAINED_SECONDS):
-        story.at(seconds, trains(0), trains(1))
-    assert story.status.slow_rank is None
+        scenario.at(seconds, trains(0), trains(1))
+    assert scenario.status.slow_rank is None
