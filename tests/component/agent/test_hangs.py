@@ -3,7 +3,7 @@
 They cover Gloo, and PyTorch's NCCL process groups with a fake GPU and NCCL library (`nccl_without_gpu.c`).
 
 `make soak` runs all cases. `GOLDEN=write pytest -m "component or soak" tests/component/agent/test_hangs.py`
-records them for `tests/unit/operator/test_culprit.py`.
+records them for `tests/unit/operator/test_hang_attribution.py`.
 """
 
 import os

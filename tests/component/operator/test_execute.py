@@ -31,7 +31,7 @@ from ciuic_operator.core.errors import (
 from ciuic_operator.core.model import Agent, CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.kube import events
 from ciuic_operator.kube.objects import PodRecord, parse_pod
-from tests.component.operator.execution import Cluster, plan
+from tests.component.operator.fake_cluster import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
 
 

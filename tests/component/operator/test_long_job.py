@@ -92,7 +92,7 @@ async def test_long_phases_are_not_detected_as_hangs(
         status = read_status()
         assert status["attempt"] == 1 and status["restarts"]["total"] == 0
         stall_events = [message for reason, message in job.events() if reason == "Stalled"]
-        print(f"{minutes} minutes, {status['progress']['step']} steps, {len(stood)} times stalled, no restart")
+        print(f"{minutes} minutes, {status['progress']['step']} steps, {len(stall_events)} times stalled, no restart")
         assert not stall_events
     finally:
         pods.stop()

@@ -29,14 +29,14 @@ from ciuic_operator.alerts.triggers import detect_alerts
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.core.model import World
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.component.operator.test_parse import body
+from tests.component.operator.test_parse_job import body
 from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
 from tests.unit.operator.alerts.samples import make_message
 from tests.unit.operator.alerts.test_formats import build_request
 from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
-from tests.unit.operator.test_manifests import PLATFORM
+from tests.unit.operator.test_pod_builder import PLATFORM
 
 SETTINGS = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", 50)),

@@ -13,9 +13,9 @@ from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import PLACEHOLDER, parse
 from ciuic_operator.core.model import CreatePod
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.component.operator.test_parse import body
+from tests.component.operator.test_parse_job import body
 from tests.support.builders import PATH, restarting, world
-from tests.unit.operator.test_manifests import PLATFORM
+from tests.unit.operator.test_pod_builder import PLATFORM
 
 Json = dict[str, Any]
 LLAMA = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1}

@@ -60,7 +60,7 @@ class Recorder:
         assert match is not None, path
         read = "watch" if watch else "get" if match["name"] else "list"
         verb = {"GET": read, "POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}[method]
-        resource = match["plural"] + (f"/{found['subresource']}" if match["subresource"] else "")
+        resource = match["plural"] + (f"/{match['subresource']}" if match["subresource"] else "")
         self.used.add((match["group"] or "", resource, verb))
         self.calls.append((method, path, body))
         if method == "PATCH":
