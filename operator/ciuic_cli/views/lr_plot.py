@@ -13,7 +13,7 @@ TERMINAL_COLORS = (6, 5, 3, 2)
 
 def render_terminal(chart: Chart, columns: int, rows: int) -> Text:
     """Plot the learning rates in `columns` by `rows` characters, including the axes, with a legend below."""
-    import plotext
+    import plotext  # type: ignore[import-untyped]
 
     plotext.terminal.limit(False, False)
     figure = plotext.figure
@@ -46,7 +46,7 @@ def render_image(chart: Chart, image_format: str) -> bytes:
             axes.plot(chart.steps, series.values, label=series.label)
         axes.set(title=chart.title, xlabel="step", ylabel="learning rate", ylim=(0, None))
         axes.grid(alpha=0.3)
-        axes.legend()
+        figure.legend(loc="outside lower center", ncols=2, frameon=False)
         file = io.BytesIO()
         figure.savefig(file, format=image_format, metadata={"Date": None, "Creator": None})
     return file.getvalue()
