@@ -73,7 +73,7 @@ def test_chaos_is_what_it_is_called(apply: Apply, deepseek: Command, namespace: 
     (short,) = (one["message"] for one in status["conditions"] if one["type"] == "ResourcePressure")
     assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm") and job.pod_name(1) in short
     told = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
-    assert told == f"rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
+    assert told == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("it runs anew", partial(_runs_as, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
     assert "out of memory at the container's limit of 1.0 GiB" in status["lastFailure"]["message"]

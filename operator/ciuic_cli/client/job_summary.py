@@ -173,9 +173,7 @@ def describe_excluded_nodes(status: Json) -> dict[str, str]:
     for entry in status.get("excludedNodes") or ():
         until = entry["until"].replace("T", " ").removesuffix("Z")
         fallback_note = (
-            ""
-            if entry.get("required", True)
-            else "; no other node could run the pod, so this node is allowed as a last resort"
+            "" if entry.get("required", True) else "; no other node could run the pod, so this node is a last resort"
         )
         descriptions[entry["node"]] = f"{entry['node']} until {until} UTC: {entry['message']}{fallback_note}"
     return descriptions

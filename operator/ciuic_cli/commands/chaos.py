@@ -24,7 +24,7 @@ INJECT_COMMAND = ("python", "-m", "ciuic_trainer.chaos")
 
 
 def inject_fault(
-    fault: Annotated[Chaos, typer.Argument(help=f"One of: {', '.join(Chaos)}.", metavar="FAULT")],
+    fault: Annotated[Chaos, typer.Argument(help="Type of fault to inject.", metavar="FAULT")],
     name: JobName,
     rank: Annotated[int, typer.Option("--rank", "-r", min=0, help="Target rank; pod faults affect its pod.")] = 0,
     namespace: Namespace = None,
@@ -42,7 +42,7 @@ def inject_fault(
         raise CliError(f"{name} has finished ({summary.state}); cannot inject a fault")
     pod = find_target_pod(cluster.list_pods(job), summary, rank)
     target = f"rank {rank} (pod {pod['metadata']['name']}, node {pod['spec'].get('nodeName', 'none')})"
-    if fault.of_pod:
+    if fault.targets_pod:
         cluster.delete_pod(pod["metadata"]["name"], evict=fault is Chaos.EVICT_POD)
     else:
         code, output = cluster.execute(

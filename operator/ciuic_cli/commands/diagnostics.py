@@ -183,7 +183,7 @@ def group_stacks(ranks: Iterable[Json]) -> list[StackGroup]:
         )
         for (state, frames), members in by_stack.items()
     ]
-    return sorted(grouped, key=lambda place: (len(place.ranks), place.ranks))
+    return sorted(grouped, key=lambda group: (len(group.ranks), group.ranks))
 
 
 def list_children(ranks: Iterable[Json]) -> list[Json]:

@@ -83,14 +83,14 @@ def test_login_page_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_forbidden_exec_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: Any, **__: Any) -> None:
         reason = (
-            'Handshake status 403 Forbidden -+-+- {"audit-id": "x"} -+-+- {"message": "you can not create pods/exec"}'
+            'Handshake status 403 Forbidden -+-+- {"audit-id": "x"} -+-+- {"message": "you cannot create pods/exec"}'
         )
         raise client.ApiException(reason=reason)
 
     monkeypatch.setattr(stream, "stream", refuse)
     with pytest.raises(ApiRejectedError) as refusal:
         Cluster(client.ApiClient(client.Configuration()), "x").execute("tiny-0-0", ("true",), 1.0)
-    assert str(refusal.value) == "the API server refused to run a command in pod tiny-0-0: you can not create pods/exec"
+    assert str(refusal.value) == "the API server refused to run a command in pod tiny-0-0: you cannot create pods/exec"
 
 
 def test_status_shows_one_job_or_lists_all(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,10 +212,7 @@ def test_avoid_node_adds_and_removes_exclusions(monkeypatch: pytest.MonkeyPatch)
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] is None
     assert avoid("node2", "--undo") == f"{notice}\n"
     job["status"]["excludedNodes"] = [exclusion | {"required": False}]
-    assert (
-        avoid("node2", "--undo")
-        == f"{notice}; no other node could run the pod, so this node is allowed as a last resort\n"
-    )
+    assert avoid("node2", "--undo") == f"{notice}; no other node could run the pod, so this node is a last resort\n"
 
 
 @pytest.fixture
@@ -396,7 +393,7 @@ def test_submit_rejects_conflicting_namespaces(monkeypatch: pytest.MonkeyPatch, 
         ({f"GET {JOBS}": (200, {})}, NotFoundError, "there is no DeepSeekJob tiny in namespace x"),
         ({}, NotFoundError, "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"),
         ({f"GET {TINY}": (0, None)}, ApiUnreachableError, "the API server at https://api:6443 is unreachable"),
-        ({f"GET {TINY}": (503, {"message": "etcd is away"})}, ApiUnreachableError, "the API server failed: etcd is away"),
+        ({f"GET {TINY}": (503, {"message": "etcd is down"})}, ApiUnreachableError, "the API server failed: etcd is down"),
         ({f"GET {TINY}": (429, {"message": "slow down"})}, ApiUnreachableError, "the API server failed: slow down"),
         ({f"GET {TINY}": (401, {"message": "Unauthorized"})}, ApiRejectedError, "does not accept your credentials; log in again"),
         ({f"GET {TINY}": (403, {"message": "you cannot get"})}, ApiRejectedError, "you cannot get"),

@@ -20,7 +20,7 @@ from tests.unit.cli.recordings import load_recording
 
 FAILURE = {
     "reason": "Hang",
-    "message": "rank 5 is not where the others wait",
+    "message": "Rank 5 has not joined the collective.",
     "attempt": 2,
     "at": "2026-11-30T12:00:00Z",
 }

@@ -183,7 +183,7 @@ def test_follow_reopens_an_interrupted_stream() -> None:
         if number == 3:
             ended.set()
         else:
-            raise ApiUnreachableError("it broke off")
+            raise ApiUnreachableError("connection reset")
 
     output = list(follow_lines(poll_job, parse_selection(poll_job(), "0"), stream, 5, wait=0.01))
     assert output == ["[rank 0] stream 1 from 5", "[rank 0] stream 2 from 0", "[rank 0] stream 3 from 0"]

@@ -23,7 +23,7 @@ def test_running_job_shows_progress() -> None:
     )
     lines = text.splitlines()
     assert lines[0].startswith("tiny  Running  Training  for ")
-    assert lines[1] == "all 2 ranks train, attempt 1."
+    assert lines[1] == "All 2 ranks are training (attempt 1)."
     assert "43 of 120  ━" in text and "35 %  1m 14s remaining" in text
     assert "loss 4.8121  ·  eval loss 4.9003  ·  2,153 tokens/s" in text
     assert "attempt      1, from step 0" in text
@@ -71,7 +71,7 @@ def test_rank_output_is_not_treated_as_markup() -> None:
     body = load_recording("crash-loop")["job"]
     body["status"]["message"] = message
     body["status"]["lastFailure"]["message"] = message
-    assert render(summarize_job(body, []), width=160).count(message) == 2
+    assert render(summarize_job(body, []), width=200).count(message) == 2
 
 
 def test_excluded_nodes_are_shown_with_the_reason() -> None:
@@ -79,7 +79,7 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
     failed = {"message": "2 failures in a row, RankKilled of attempt 2 the last", "until": "2026-12-02T12:34:56Z"}
     body["status"]["excludedNodes"] = [failed | {"node": "node8"}, failed | {"node": "node9", "required": False}]
-    text = render(summarize_job(body, []), width=160)
+    text = render(summarize_job(body, []), width=200)
     assert "excluded     node node7, on request" in text
     assert (
         "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 failures in a row, RankKilled of attempt 2 the last"
@@ -87,7 +87,7 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
     )
     assert (
         "excluded     node node9" in text
-        and "the last; no other node could run the pod, so this node is allowed as a last resort" in text
+        and "the last; no other node could run the pod, so this node is a last resort" in text
     )
 
 
@@ -150,7 +150,9 @@ def test_command_for_a_state_uses_the_matching_node() -> None:
     assert text.splitlines()[-1] == "next         kubectl describe node node8"
     broken = {"type": "GpuFault", "status": "True", "message": "m", "slot": 0, "node": "node3"}
     text = render(load_summary("restarting", reason="GpuFault", lastFailure=lost, conditions=[broken]))
-    assert text.splitlines()[-1] == "next         kubectl describe node node3", "not that of the failure before"
+    assert text.splitlines()[-1] == "next         kubectl describe node node3", (
+        "the earlier failure's node must not be used"
+    )
 
 
 def test_pod_waiting_reason_is_shown() -> None:
@@ -198,7 +200,7 @@ def test_piped_status_is_one_line() -> None:
     line = format_job_line(load_summary("complete", tokensPerSecond=4602))
     assert line == (
         "Complete    Completed  step 120 of 120  loss 4.6201  4,602 tokens/s  attempt 2  restarts 1"
-        "  (all 2 ranks ended well; the last checkpoint is step 120)"
+        "  (All 2 ranks exited successfully. The last checkpoint is at step 120.)"
     )
 
 

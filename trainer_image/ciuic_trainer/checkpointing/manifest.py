@@ -53,7 +53,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
-    """Parse a manifest. Raises UnsupportedVersion, or DamagedCheckpointError if it does not describe every shard of `checkpoint`."""
+    """Parse a manifest.
+
+    Raises UnsupportedVersion, or DamagedCheckpointError if it does not describe every shard of `checkpoint`.
+    """
     try:
         stored = msgspec.json.decode(data, type=dict)
         version = stored.get("version")

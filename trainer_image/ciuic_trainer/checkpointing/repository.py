@@ -64,7 +64,10 @@ class CheckpointRepository:
     # --- Ownership ---
 
     def probe(self, nonce: str) -> None:
-        """Check that the bucket supports reads, listings, conditional writes and deletes. Raises StoreRejectedError or StoreUnreachableError."""
+        """Check that the bucket supports reads, listings, conditional writes and deletes.
+
+        Raises StoreRejectedError or StoreUnreachableError.
+        """
         key = self._key(f".probe-{nonce}")
         etag = self._store.put(key, b"probe", new=True)
         try:
@@ -135,7 +138,7 @@ class CheckpointRepository:
         ]
         fresh = [entry for entry in listed if self._attempts.get(entry.key, ("",))[0] != entry.etag]
         for entry, link in zip(
-            fresh, self._map_concurrently(lambda found: self._read_attempt(found.key), fresh), strict=True
+            fresh, self._map_concurrently(lambda info: self._read_attempt(info.key), fresh), strict=True
         ):
             self._attempts[entry.key] = (entry.etag, link)
         return sorted((self._attempts[entry.key][1] for entry in listed), key=lambda attempt: attempt.attempt)
@@ -155,7 +158,10 @@ class CheckpointRepository:
         return [checkpoint for name in names if (checkpoint := CheckpointId.parse(name)) is not None]
 
     def get_manifest(self, checkpoint: CheckpointId) -> Manifest:
-        """Read the manifest of a checkpoint. Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported."""
+        """Read the manifest of a checkpoint.
+
+        Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported.
+        """
         data, _ = self._store.get(self._key("manifests", f"{checkpoint}.json"))
         try:
             return read_manifest(data, checkpoint)

@@ -22,7 +22,10 @@ logger = logging.getLogger(__name__)
 class ShardStream(NamedTuple):
     size_bytes: int
     chunks: Generator[memoryview, None, None]
-    """Yields the shard's verified bytes in order. Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError."""
+    """Yields the shard's verified bytes in order.
+
+    Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError.
+    """
 
 
 class _Block(NamedTuple):

@@ -132,7 +132,8 @@ def _require_model(groups: Layout, training: Training) -> None:
     ):
         name = differing[0]
         raise ExportError(
-            f"{name} has shape {model_shapes.get(name, 'none')} in training.model but {saved_shapes.get(name, 'none')} in the checkpoint,"
+            f"{name} has shape {model_shapes.get(name, 'none')} in training.model"
+            f" but {saved_shapes.get(name, 'none')} in the checkpoint,"
             f" and there are {len(differing) - 1} more differences; correct training.model, or import a checkpoint"
             " that was saved without tensor or expert parallelism"
         )

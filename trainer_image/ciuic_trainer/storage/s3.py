@@ -179,7 +179,7 @@ class Store:
     def put(self, key: str, data: bytes, *, new: bool = False, etag: str | None = None) -> str:
         """Write an object and return its ETag.
 
-        Raises WriteConflictError if `new` is true and the object exists, or if `etag` is given and does not match the stored object.
+        Raises WriteConflictError if `new` is true and the object exists, or if `etag` is given and does not match.
         """
         condition = {}
         if new:

@@ -85,7 +85,8 @@ def detect_oom_kill(before: MemoryStats, after: MemoryStats) -> OomKill | None:
         return OomKill(
             at_limit=False,
             message=f"out of memory on the node, when the container had at most {format_bytes(after.peak_bytes)} of its"
-            f" {format_bytes(after.limit_bytes)}; set requests.memory of the trainer container in spec.podTemplate to what it needs",
+            f" {format_bytes(after.limit_bytes)}; set requests.memory of the trainer container "
+            "in spec.podTemplate to what it needs",
         )
     return OomKill(
         at_limit=True,
