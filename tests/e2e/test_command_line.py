@@ -41,7 +41,7 @@ def test_a_failed_job_tells_what_failed_and_what_to_type(apply: Apply, deepseek:
     watched = deepseek("status", "fail", "-n", namespace, "--watch", check=False)
     assert watched.returncode == 1 and "Failed" in watched.stdout.splitlines()[-1]
     shown = deepseek("status", "fail", "-n", namespace).stdout
-    assert "RankFailed" in shown and "ended with exit code 3" in " ".join(shown.split())
+    assert "RankFailed" in shown and "exited with code 3" in " ".join(shown.split())
     assert "ciuic.io/watchdog" in shown, "the watchdog is off: the next step says how to turn it on"
     failed = deepseek("logs", "fail", "-n", namespace, "--rank", "failed")
     assert failed.stdout.splitlines() == ["[rank 1] here is 1"]

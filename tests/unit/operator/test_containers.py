@@ -140,7 +140,9 @@ def test_only_the_first_node_that_fails_to_start_a_pod_is_excluded(refuses: bool
 
     left = plan_on_node(pending, "bad")
     assert [(item.node, item.required) for item in left.status.excluded_nodes] == [("bad", False)]
-    assert "it is tried on another node" in left.message and deletes("tiny-1-2")(left), "others may be well there"
+    assert "it is tried on another node" in left.message and deletes("tiny-1-2")(left), (
+        "other pods may still run on that node"
+    )
     again = plan_on_node(left.status, "other")
     assert again.status.excluded_nodes == left.status.excluded_nodes and deletes()(again)
     (blamed,) = left.status.excluded_nodes

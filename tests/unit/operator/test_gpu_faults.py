@@ -103,7 +103,7 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (
             GpuFault(gpu=0, unresponsive=True),
             29.0,
-            "the NVIDIA driver is not responding; reboot the node if this persists (pod tiny-1-1",
+            "The NVIDIA driver is not responding; reboot the node if this persists (pod tiny-1-1",
         ),
         (ILLEGAL_ACCESS, 29.0, ""),
     ],

@@ -19,10 +19,10 @@ def test_receiver_list_is_parsed() -> None:
 @pytest.mark.parametrize(
     ("entry", "error"),
     [
-        ({"name": "../x", "type": "slack"}, "name '../x' is not made of lower-case"),
-        ({"name": "x" * 41, "type": "slack"}, "is not made of lower-case"),
-        ({"name": "x", "type": "irc"}, "type 'irc' of x is none of wecom, dingtalk"),
-        ({"name": "x", "type": "slack", "language": "fr"}, "language 'fr' of x is none of en, zh"),
+        ({"name": "../x", "type": "slack"}, "name '../x' must be at most 40 lowercase"),
+        ({"name": "x" * 41, "type": "slack"}, "must be at most 40 lowercase"),
+        ({"name": "x", "type": "irc"}, "type 'irc' of x must be one of wecom, dingtalk"),
+        ({"name": "x", "type": "slack", "language": "fr"}, "language 'fr' of x must be one of en, zh"),
         ({"name": "x", "type": "slack", "namespaces": []}, "use a non-empty list"),
         ({"name": "x", "type": "slack", "namespaces": "team"}, "use a non-empty list"),
         ({"name": "x", "type": "slack", "namespaces": ["Team A"]}, "namespaces of x contains 'Team A'"),

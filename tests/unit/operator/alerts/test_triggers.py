@@ -434,16 +434,14 @@ def test_each_log_rule_is_reported_once() -> None:
     slow = make_match("slow-disk", "read took 40 s")
     before = make_log_world(status(highest_step=17), (slow,), ())
     (alert,) = get_alerts(before)
-    assert (
-        get_kinds([alert]) == [("LogRuleTriggered", False)] and "slow-disk looks for: read took 40 s" in alert.message
-    )
+    assert get_kinds([alert]) == [("LogRuleTriggered", False)] and "slow-disk: read took 40 s" in alert.message
     assert (alert.slot, alert.rank, alert.node) == (0, 0, "node0")
     after = planner.plan(before).status
     assert get_alerts(make_log_world(after, (slow,), ())) == [] and get_alerts(make_log_world(after, (), ())) == []
 
     both = make_log_world(after, (slow,), (make_match("loss-nan", "loss is nan", rank=1),))
     (alert,) = get_alerts(both)
-    assert "loss-nan looks for: loss is nan" in alert.message and alert.slot is None, "the old location is omitted"
+    assert "loss-nan: loss is nan" in alert.message and alert.slot is None, "the old location is omitted"
     after = planner.plan(both).status
     assert get_alerts(make_log_world(after, (), (make_match("loss-nan", "loss is nan", rank=1),))) == [], (
         "a removed finding raises no alert"

@@ -159,7 +159,7 @@ def test_terminating_node_is_drained_only_in_restart_mode(watchdog: bool, mode: 
 @pytest.mark.parametrize(
     ("pod_1", "node", "excluded"),
     [
-        (pod(1), {"leaving": "karpenter.sh/disrupted"}, True),
+        (pod(1), {"termination_taint": "karpenter.sh/disrupted"}, True),
         (pod(1), {"cordoned": True}, False),
         (pod(1, **EVICTED), {"cordoned": True}, True),
         (pod(1, **EVICTED), {}, False),
