@@ -1,29 +1,29 @@
-# Everything is a one-line target; `make check` before each commit, `make test` before each merge.
+# Run `make check` before each commit and `make test` before each merge.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 export PYTHONPATH := $(CURDIR)/operator:$(CURDIR)/trainer_image:$(CURDIR)/deploy:$(CURDIR)
-# Tests start hundreds of processes, and each would compile the project anew.
+# Tests start hundreds of processes, so they need the bytecode cache.
 unexport PYTHONDONTWRITEBYTECODE
 IN_VENV = PATH="$$(python3 tools/python_environment.py)/bin:$$PATH"
 
-.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures rivals scale soak
+.PHONY: help setup check test test-newest gen images demo demo-down bench step-times failures comparison scale soak
 
-help:       ## this list
+help:       ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/: .*## /\t/' | expand -t 14
 
-setup:      ## the Python environment, in the cache folder
+setup:      ## create the Python environment in the cache directory
 	@python3 tools/python_environment.py >/dev/null
 
-check: setup ## lint, types, import contracts, unit, contract and sim tests: under 30 s
+check: setup ## run lint, type and import checks, and the unit, contract and simulation tests
 	$(IN_VENV) tools/check
 
-test: setup ## every test level but soak and bench, on the local Kubernetes
+test: setup ## run all tests except soak tests, using the local cluster
 	$(IN_VENV) tools/test
 
 test-newest: setup ## apply the chart and the examples on the newest Kubernetes API server, built from source
 	$(IN_VENV) DEEPSEEKJOB_KUBERNETES=newest python -m pytest --timeout=3600 tests/component/operator/test_installation.py
 
-gen: setup  ## write what is generated from the models: CRD, docs, install.yaml
+gen: setup  ## regenerate the CRD, the reference docs and install.yaml
 	$(IN_VENV) python -m tools.gen
 
 images:     ## build both images into the local cluster
@@ -36,20 +36,20 @@ demo-down:  ## remove the demo and the local cluster; with CLUSTER=kubeconfig th
 	@python3 -m tools.demo down
 
 MEASUREMENTS = bench step_times checkpoint_costs data_loading memory_growth
-bench: setup ## the measurements of docs/benchmarks.md: half an hour, on a machine with nothing else to do
-	$(IN_VENV) sh -ec 'for one in $(MEASUREMENTS); do python -m tests.benchmarks.$$one; done'
+bench: setup ## update docs/benchmarks.md (30 minutes; needs an idle machine)
+	$(IN_VENV) sh -ec 'for name in $(MEASUREMENTS); do python -m tests.benchmarks.$$name; done'
 
-step-times: setup ## the time of a training step, beside other loops, on a machine with nothing else to do
+step-times: setup ## compare the step time with other training loops (needs an idle machine)
 	$(IN_VENV) python -m tests.benchmarks.step_times
 
-failures: setup ## the table of docs/failures.md
+failures: setup ## inject faults and update docs/failures.md
 	$(IN_VENV) python -m tests.benchmarks.fault_matrix
 
-rivals: setup ## the table of docs/comparison.md: this operator, torchrun, Jobs, JobSet, Kubeflow Trainer
+comparison: setup ## compare recovery with torchrun, Job, JobSet and Kubeflow Trainer in docs/comparison.md
 	$(IN_VENV) python -m tests.benchmarks.comparison
 
-scale: setup ## one operator and 10,000 agents, a job of 1,000 pods, 1,000 jobs; on a machine with nothing else to do
+scale: setup ## measure the operator with 10,000 agents, 1,000 pods and 1,000 jobs (needs an idle machine)
 	$(IN_VENV) sh -ec 'python -m tests.benchmarks.scale; python -m tests.benchmarks.large_job'
 
-soak: setup ## the table of docs/failures.md and the long tests: hours; goes on where it was broken off
+soak: setup ## run the fault matrix and the soak tests (takes hours; resumes if interrupted)
 	$(IN_VENV) sh -ec 'python -m tests.benchmarks.fault_matrix; python -m pytest -m soak -p tests.support.soak_plugin'

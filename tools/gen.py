@@ -1,14 +1,13 @@
-"""Writes the files that are made from the API models and the chart. `make gen` runs it; `--check` only compares.
+"""Generate files from the API models and the chart. With `--check`, only verify that they are current.
 
-    charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinition, with the chart's switch around it
-    operator/ciuic_api/spec/pod/fields.py        the pod fields that a podTemplate can set
-    docs/api.md, docs/reasons.md            for readers
-    docs/learning-rate.svg                  the curves that docs/training.md speaks of
-    deploy/install.yaml                     the chart with its default values, for those without Helm
+charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinition
+operator/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
+docs/api.md, docs/reasons.md            the reference documentation
+docs/learning-rate.svg                  a plot of the learning rate schedules
+deploy/install.yaml                     the chart rendered with its default values
 
-Only what lies below "from the templates" in install.yaml needs Helm. Where it is missing that part is kept as it is, and
-`--check` compares the digests in the first line: of the templates it was made from, and of its own text. So a change of
-the models needs no Helm, a change of the chart does.
+Helm is needed only after a change to the chart. Without Helm, the rendered part of install.yaml is kept and
+verified against the digests in its first line.
 """
 
 import argparse
@@ -51,7 +50,7 @@ def crd_yaml() -> str:
     document["metadata"]["annotations"] = {"helm.sh/resource-policy": "keep"}
     text = to_yaml(document)
     if "{{" in text:
-        raise SystemExit("the CRD holds '{{', which Helm would take for a template; change the description that has it")
+        raise SystemExit("The CRD contains '{{', which Helm treats as a template. Remove it from the description.")
     return text
 
 
@@ -74,7 +73,7 @@ def to_yaml(document: Any) -> str:
 
 
 def outputs(helm: str | None) -> dict[Path, str]:
-    """What each generated file should hold. Without Helm the committed part from the templates is taken as it is."""
+    """Return the expected content of each generated file. Without Helm, reuse the rendered templates."""
     crd = crd_yaml()
     install = render(helm) if helm else _rendered_part(INSTALL)
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
@@ -122,7 +121,7 @@ def _digest(data: bytes) -> str:
 
 
 def find_helm() -> str | None:
-    """The one that the local cluster built, else the machine's."""
+    """Return the path of the local cluster's Helm, or of the one on PATH."""
     cached = cache_folder() / "bin/current/helm"
     return str(cached) if cached.exists() else shutil.which("helm")
 
@@ -134,16 +133,16 @@ def difference(path: Path, wanted: str) -> str | None:
     lines = list(
         difflib.unified_diff(found.splitlines(), wanted.splitlines(), "committed", "generated", lineterm="", n=1)
     )
-    return f"{path.relative_to(ROOT)} is not what the models and the chart make:\n  " + "\n  ".join(lines[:12])
+    return f"{path.relative_to(ROOT)} is out of date:\n  " + "\n  ".join(lines[:12])
 
 
 def check(helm: str | None) -> list[str]:
-    """What is wrong with the committed files, a paragraph each."""
+    """Return a message with a diff for each outdated file."""
     return [problem for path, text in outputs(helm).items() if (problem := difference(path, text))]
 
 
 def write(helm: str | None) -> list[Path]:
-    """Writes what differs. Returns the files that need Helm and did not get it."""
+    """Update outdated files and return those that were skipped because Helm is missing."""
     kept = [INSTALL] if not helm and _stale(INSTALL) else []
     for path, text in outputs(helm).items():
         if path not in kept and difference(path, text):
@@ -159,11 +158,11 @@ def main() -> None:
     helm = find_helm()
     if parser.parse_args().check:
         if problems := check(helm):
-            raise SystemExit("\n".join([*problems, "run `make gen` and commit what it writes"]))
+            raise SystemExit("\n".join([*problems, "Run `make gen` and commit the result."]))
     elif write(helm):
         raise SystemExit(
-            "the chart has changed and there is no helm to render deploy/install.yaml with: `make demo` builds one into"
-            " the cache; or put one on PATH, and run `make gen` again"
+            "The chart has changed, and rendering deploy/install.yaml requires Helm."
+            " Put helm on PATH or install it with `make demo`, then run `make gen` again."
         )
 
 

@@ -1,4 +1,4 @@
-"""One line for several runs of pytest: `python tools/junit_summary.py JUNIT_XML...`. Called by tools/test."""
+"""Summarize several pytest runs in one line. Usage: `python tools/junit_summary.py JUNIT_XML...`."""
 
 import sys
 from collections import Counter
@@ -10,7 +10,7 @@ WORDS = {"failures": "failed", "errors": "errors", "skipped": "skipped"}
 
 
 def totals(documents: Sequence[str]) -> str:
-    """Each is what `--junitxml` wrote."""
+    """Return a line with the total test counts of the given JUnit XML documents."""
     found: Counter[str] = Counter()
     for document in documents:
         for suite in ElementTree.fromstring(document).iter("testsuite"):

@@ -1,4 +1,4 @@
-"""Shared by the e2e tests: the cluster's files, kubectl and helm as functions, the installed chart, a fresh namespace."""
+"""Fixtures for end-to-end tests: command-line tools, the installed chart and namespaces."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def _binary(name: str) -> str:
     cached = CACHE / "bin/current" / name
     found = str(cached) if cached.exists() else shutil.which(name)
     if found is None:
-        pytest.fail(f"no {name}: `make test` builds one together with the local cluster")
+        pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
     return found
 
 
@@ -58,7 +58,7 @@ def _command(binary: str, kubeconfig: Path) -> Command:
 def kubeconfig() -> Path:
     path = jobs.kubeconfig()
     if not path.exists():
-        pytest.fail(f"{path} does not exist: bring the local cluster up, `make test` does")
+        pytest.fail(f"{path} does not exist. Run `make test` to start the local cluster.")
     return path
 
 
@@ -74,7 +74,7 @@ def helm(kubeconfig: Path) -> Command:
 
 @pytest.fixture(scope="session")
 def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPathFactory) -> Command:
-    """`kubectl deepseek`, found by kubectl on PATH as an installed plug-in is."""
+    """Run `kubectl deepseek` through kubectl's plugin lookup on PATH."""
     folder = tmp_path_factory.mktemp("plugin")
     plugin = folder / "kubectl-deepseek"
     source = f"import sys; sys.path.insert(0, {str(ROOT / 'operator')!r})"
@@ -96,7 +96,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
 
 @pytest.fixture(scope="session")
 def chart(helm: Command, kubectl: Command) -> None:
-    """The chart as it is in the checkout, installed, and nothing of earlier tests. Does not wait for the operator."""
+    """Clean up earlier test runs and install the chart, without waiting for the operator."""
     cleanup.sweep(kubectl, helm, RELEASE_NAMESPACE)
     helm(
         *("install", RELEASE, str(CHART), "--namespace", RELEASE_NAMESPACE, "--create-namespace"),
@@ -107,7 +107,7 @@ def chart(helm: Command, kubectl: Command) -> None:
 
 @pytest.fixture
 def namespace(kubectl: Command) -> Iterator[str]:
-    """Fresh, and deleted after the test, jobs first: their pods go with them."""
+    """Create a namespace and delete it after the test."""
     name = fresh_namespace(kubectl)
     yield name
     kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
@@ -116,13 +116,13 @@ def namespace(kubectl: Command) -> Iterator[str]:
 
 @pytest.fixture
 def lives(namespace: str) -> Iterator[Lives]:
-    """Of the pods that the test makes there."""
+    """Record the state transitions of the pods in the test's namespace."""
     with pod_lives(namespace) as found:
         yield found
 
 
 class Operator:
-    """The operator's deployment: wait for it, kill it, put it away and bring it back."""
+    """Controls the operator's Deployment."""
 
     def __init__(self, kubectl: Command, namespace: str = RELEASE_NAMESPACE) -> None:
         self.kubectl = kubectl
@@ -132,7 +132,7 @@ class Operator:
         self.kubectl("rollout", "status", f"deployment/{RELEASE}", *self.where, "--timeout=600s")
 
     def kill(self) -> None:
-        """The pod is gone at once, as if its node had lost power; another one is made."""
+        """Force-delete the operator's pod. The Deployment replaces it."""
         self.kubectl("delete", "pod", *self.where, "-l", SELECTOR, "--grace-period=0", "--force")
 
     def scale(self, replicas: int) -> None:
@@ -163,7 +163,7 @@ class Operator:
 
 @pytest.fixture(scope="session")
 def s3() -> S3:
-    """What was left for a look after the last time is gone, else every time would take more of the disk."""
+    """Return an S3 client after deleting the checkpoints of earlier test runs."""
     store = S3()
     store.clear()
     return store
@@ -172,14 +172,14 @@ def s3() -> S3:
 @pytest.fixture(scope="session")
 def operator(chart: None, kubectl: Command, s3: S3) -> Operator:
     running = Operator(kubectl)
-    reader(jobs.kubeconfig())  # loads its client meanwhile: a short job would be over before the first answer
+    reader(jobs.kubeconfig())  # Load the client now, or a short job could finish before the first poll.
     running.wait()
     return running
 
 
 @pytest.fixture
 def store_down() -> Iterator[Callable[[], None]]:
-    """Stops the local S3 server; it is started again after the test, and by the second call of the same function."""
+    """Yield a function that toggles the S3 server off and on. The server is restarted after the test."""
     stopped = False
 
     def toggle() -> None:
@@ -198,7 +198,7 @@ class Apply(Protocol):
 
 @pytest.fixture
 def apply(operator: Operator, kubectl: Command, namespace: str) -> Apply:
-    """Applies a job, with the store's secret and the scripts beside it."""
+    """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job."""
     for beside in (jobs.SECRET, jobs.SCRIPTS):
         kubectl("apply", "-n", namespace, "-f", "-", stdin=beside)
 
@@ -216,7 +216,7 @@ def run_name() -> str:
 
 @pytest.fixture(scope="session")
 def uninterrupted(operator: Operator, kubectl: Command, s3: S3) -> Iterator[jobs.Reference]:
-    """The tiny job from start to end without any fault: what every interrupted one is compared with."""
+    """Run the tiny job without faults, as the baseline for interrupted jobs."""
     name = fresh_namespace(kubectl)
     kubectl("apply", "-n", name, "-f", "-", stdin=jobs.SECRET)
     kubectl("apply", "-n", name, "-f", "-", stdin=jobs.tiny("tiny", f"run-{name}"))

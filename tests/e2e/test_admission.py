@@ -1,6 +1,6 @@
-"""Bad input gets a sentence that says what, where and the remedy, from the real API server at `kubectl apply`.
+"""Test that the API server rejects invalid jobs with a message that names the field and the remedy.
 
-Only the checkpoint label needs the operator. Most rows are dry runs, and the jobs that are made are suspended.
+Only the checkpoint label needs the operator. Most cases are dry runs, and created jobs are suspended.
 """
 
 import copy
@@ -89,15 +89,15 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(training={"steps": 10, "model": {"nGroup": 0}}),
         "training.model.nGroup must be from 1 to 256",
     ),
-    "an expression that is none": (
+    "invalid regular expression": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "step ("}]}),
         "missing closing ): `step (` evaluating rule: watchdog.logRules[].pattern must be a regular expression",
     ),
-    "two log rules of one name": (
+    "duplicate log rule names": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "a"}, {"name": "steps", "pattern": "b"}]}),
         "watchdog.logRules must have different names; rename one",
     ),
-    "a stop pattern of a rule that waits for nothing": (
+    "stop pattern without a timeout": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "a", "stopPattern": "b"}]}),
         "watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds",
     ),
@@ -110,12 +110,12 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(checkpoint={"path": "/data/ckpts"}),
         "checkpoint.path must begin with s3:// and name a bucket",
     ),
-    "every and memory": (
+    "checkpoint interval not a multiple of the snapshot interval": (
         job(checkpoint={"path": "s3://ckpt/tests", "everySteps": 25, "memory": {"everySteps": 10}}),
         "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots; change one of"
         " the two",
     ),
-    "zero every": (
+    "zero snapshot interval": (
         job(checkpoint={"path": "s3://ckpt/tests", "memory": {"everySteps": 0}}),
         "checkpoint.memory.everySteps must be from 1 to 1000000000",
     ),
@@ -202,14 +202,14 @@ ACCEPTED: dict[str, Json] = {
     "the path as annotation": annotated("s3://my-bucket/deepseek-ckpts"),
     "annotation and path equal": annotated("s3://ckpt/tests", job()),
     "label and path equal": labelled("s3://ckpt/tests", job()),
-    "label beside other fields of checkpoint": labelled("s3://ckpt/tests", job(checkpoint={"keep": {"last": 5}})),
+    "label with other checkpoint fields": labelled("s3://ckpt/tests", job(checkpoint={"keep": {"last": 5}})),
     "watchdog on twice": with_metadata(job(watchdog={}), labels={"ciuic.io/watchdog": "true"}),
     "watchdog off": with_metadata(job(), labels={"ciuic.io/watchdog": "false"}),
     "the longest name": with_metadata(job(), name="n" * 50),
-    "a container beside the trainer": job(
+    "sidecar container": job(
         podTemplate={"spec": {"containers": [{"name": "trainer"}, {"name": "exporter", "image": "exporter:1"}]}}
     ),
-    "env of one's own": job(podTemplate=env("NCCL_DEBUG")),
+    "custom environment variable": job(podTemplate=env("NCCL_DEBUG")),
 }
 
 
@@ -235,7 +235,7 @@ def _dry_run(kubectl: Command, namespace: str, body: Json) -> subprocess.Complet
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_refused_with_a_sentence(kubectl: Command, case: str) -> None:
+def test_invalid_job_is_rejected(kubectl: Command, case: str) -> None:
     body, sentence = REFUSED[case]
     result = _dry_run(kubectl, "default", body)
     assert result.returncode != 0, f"accepted: {result.stdout}"
@@ -245,7 +245,7 @@ def test_refused_with_a_sentence(kubectl: Command, case: str) -> None:
 
 
 @pytest.mark.parametrize("case", ACCEPTED)
-def test_accepted(kubectl: Command, case: str) -> None:
+def test_valid_job_is_accepted(kubectl: Command, case: str) -> None:
     result = _dry_run(kubectl, "default", ACCEPTED[case])
     assert result.returncode == 0, result.stderr
     assert not result.stderr, "a warning was given"
@@ -308,10 +308,10 @@ ANY_TIME = {
 
 @pytest.fixture(scope="module")
 def existing(policies_in_force: None, kubectl: Command) -> Iterator[str]:
-    """A namespace with one suspended job, made with replace so that an edit is exactly what the test sends."""
+    """Yield a namespace that contains one suspended job."""
     name = fresh_namespace(kubectl)
     kubectl("-n", name, "create", "-f", "-", stdin=FULL)
-    # From then on nobody writes its status, which would come between the look and the edit.
+    # After this, no status update can conflict with the test's edit.
     kubectl("-n", name, "wait", "dsj/bad-input", "--for=jsonpath={.status.state}=Suspended", "--timeout=600s")
     yield name
     kubectl("delete", "namespace", name, "--wait=false")
@@ -327,27 +327,27 @@ def _edit(kubectl: Command, namespace: str, *changes: tuple[str, Any]) -> subpro
 
 
 def _group(dotted: str) -> str:
-    """The field as the sentence names it: the rules stand at the first level below spec, training and checkpoint."""
+    """Return the field path that the error names: the first level below spec, training or checkpoint."""
     parts = dotted.split(".")
     return ".".join(parts[:2]) if parts[0] in ("training", "checkpoint") else parts[0]
 
 
 @pytest.mark.parametrize("dotted", FIXED)
-def test_an_immutable_field_edited(kubectl: Command, existing: str, dotted: str) -> None:
+def test_immutable_field_cannot_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
     result = _edit(kubectl, existing, (dotted, FIXED[dotted]))
     assert result.returncode != 0
     assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in result.stderr
 
 
 @pytest.mark.parametrize("dotted", REMOVABLE)
-def test_an_immutable_field_removed(kubectl: Command, existing: str, dotted: str) -> None:
+def test_immutable_field_cannot_be_removed(kubectl: Command, existing: str, dotted: str) -> None:
     result = _edit(kubectl, existing, (dotted, None))
     assert result.returncode != 0
     assert f"{_group(dotted)} cannot be changed" in result.stderr
 
 
-def test_an_immutable_field_added(kubectl: Command, namespace: str) -> None:
-    """The second half of removing and adding again: the first is refused already."""
+def test_immutable_field_cannot_be_added(kubectl: Command, namespace: str) -> None:
+    """An immutable field that was omitted at creation cannot be set later."""
     kubectl("-n", namespace, "apply", "-f", "-", stdin=job())
     for field, value in {"cache": {"medium": "EmptyDir"}, "checkpoint.run": "tests/run"}.items():
         changed = job()
@@ -357,13 +357,13 @@ def test_an_immutable_field_added(kubectl: Command, namespace: str) -> None:
         assert f"{field} cannot be changed" in result.stderr
 
 
-def test_training_swapped_for_a_command(kubectl: Command, existing: str) -> None:
+def test_training_cannot_be_replaced_by_command(kubectl: Command, existing: str) -> None:
     result = _edit(kubectl, existing, ("training", None), ("checkpoint", None), ("command", ["python", "x.py"]))
     assert "training cannot be added or removed; delete the job and apply another" in result.stderr
 
 
 @pytest.mark.parametrize("dotted", ANY_TIME)
-def test_what_may_change_at_any_time(kubectl: Command, existing: str, dotted: str) -> None:
+def test_mutable_field_can_be_edited(kubectl: Command, existing: str, dotted: str) -> None:
     result = _edit(kubectl, existing, (dotted, ANY_TIME[dotted]))
     assert result.returncode == 0, result.stderr
 
@@ -379,7 +379,7 @@ def operator_away(operator: Operator, kubectl: Command) -> Iterator[None]:
 
 class TestWithoutOperator:
     @pytest.mark.parametrize("dotted", WHILE_SUSPENDED)
-    def test_what_may_change_only_while_suspended(
+    def test_field_can_be_edited_only_while_suspended(
         self, kubectl: Command, namespace: str, operator_away: None, dotted: str
     ) -> None:
         kubectl("-n", namespace, "create", "-f", "-", stdin=FULL)
@@ -397,7 +397,7 @@ def _set_state(kubectl: Command, namespace: str, state: str) -> None:
     kubectl("-n", namespace, "patch", "dsj", "bad-input", "--subresource=status", "--type=merge", "-p", patch)
 
 
-def test_the_checkpoint_path_can_not_move_by_annotation(kubectl: Command, namespace: str) -> None:
+def test_annotation_cannot_change_checkpoint_path(kubectl: Command, namespace: str) -> None:
     kubectl("-n", namespace, "apply", "-f", "-", stdin=annotated("s3://ckpt/tests"))
     changed = kubectl("-n", namespace, "apply", "-f", "-", stdin=annotated("s3://ckpt/elsewhere"), check=False)
     assert changed.returncode != 0
@@ -408,8 +408,8 @@ def test_the_checkpoint_path_can_not_move_by_annotation(kubectl: Command, namesp
 
 
 @pytest.mark.parametrize("how", [(), ("--server-side",)], ids=["client-side", "server-side"])
-def test_the_articles_yaml_applies_and_applies_again(kubectl: Command, namespace: str, how: tuple[str, ...]) -> None:
-    """As written, the path as a label."""
+def test_checkpoint_label_example_can_be_applied_twice(kubectl: Command, namespace: str, how: tuple[str, ...]) -> None:
+    """The example sets the checkpoint path as a label, as the article does."""
     file = ROOT / "deploy/examples/checkpoint-label.yaml"
     body = yaml.safe_load(file.read_text())
     name = body["metadata"]["name"]
@@ -468,8 +468,8 @@ def test_submit_explains_a_refused_label(
     assert "      path: s3://my-bucket/deepseek-ckpts" in result.stderr
 
 
-def test_submit_tells_the_same_sentences(deepseek: Command, namespace: str, tmp_path: Path) -> None:
-    """The article's YAML twice; then mistakes, each in one line and without the server's wrapping."""
+def test_submit_prints_concise_validation_errors(deepseek: Command, namespace: str, tmp_path: Path) -> None:
+    """A valid job can be submitted twice. Each error is one line without the API server's boilerplate."""
     file = tmp_path / "job.json"
 
     def submit(body: Json) -> subprocess.CompletedProcess[str]:

@@ -1,4 +1,4 @@
-"""The chart's life: upgrade, a second release, uninstall and install again. A job trains through all of it."""
+"""Test that a job keeps training while the chart is upgraded, duplicated or reinstalled."""
 
 import json
 from collections.abc import Iterator
@@ -24,19 +24,20 @@ def job(apply: Apply, run_name: str) -> TrainingJob:
 
 
 def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
-    """All agents speak with the operator again, and nothing was restarted."""
-    known = job.status()["progress"][
-        "highestStep"
-    ]  # what is newer, only they can have told the operator that is there now
+    """Assert that all agents have reconnected and that nothing was restarted."""
+    # Any later step must have been reported to the current operator.
+    known = job.status()["progress"]["highestStep"]
 
     def told(status: dict[str, Any]) -> bool:
         return bool(status["progress"]["highestStep"] > known and status["ready"] == "2/2")
 
-    status = job.wait("agents tell of newer steps", told)
+    status = job.wait("agents report new steps", told)
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
 
 
-def test_upgrade(job: TrainingJob, helm: Command, kubectl: Command, operator: Operator) -> None:
+def test_upgrade_keeps_jobs_running_and_adds_receivers(
+    job: TrainingJob, helm: Command, kubectl: Command, operator: Operator
+) -> None:
     def authority() -> str:
         where = ("-n", RELEASE_NAMESPACE, "-o", "jsonpath={.data}")
         return kubectl("get", "secret", f"{RELEASE}-hub-ca", *where).stdout
@@ -54,11 +55,11 @@ def test_upgrade(job: TrainingJob, helm: Command, kubectl: Command, operator: Op
         kubectl("apply", "-n", RELEASE_NAMESPACE, "-f", "-", stdin=address)
         helm("upgrade", RELEASE, *chart, "--set-json", f"alerts.receivers={json.dumps([receiver])}")
         operator.wait()
-        assert authority() == before, "agents know this one"
+        assert authority() == before, "agents must still trust the CA"
         assert_untouched(job, uids)
         job.patch({"alerts": [{"receiver": "oncall"}]})
         job.signal_ranks(1)
-        wait_until("the new receiver is told", lambda: chat.got, job.describe)
+        wait_until("the new receiver gets an alert", lambda: chat.got, job.describe)
         assert "RankKilled" in chat.got[0].body["markdown"]["content"]
     helm("upgrade", RELEASE, *chart, "--set-json", "alerts.receivers=[]")
     operator.wait()
@@ -90,7 +91,7 @@ def test_a_second_release_is_refused_by_the_lease(
     assert_untouched(job, uids)
 
 
-def test_uninstall_and_install_again(job: TrainingJob, helm: Command, kubectl: Command, operator: Operator) -> None:
+def test_reinstall_keeps_jobs_running(job: TrainingJob, helm: Command, kubectl: Command, operator: Operator) -> None:
     uids = job.uids()
     helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait")
     try:
@@ -107,8 +108,7 @@ ELSEWHERE = "deepseekjob-elsewhere"
 
 @pytest.fixture
 def moved(helm: Command, kubectl: Command, operator: Operator) -> Iterator[Operator]:
-    """The release in another namespace, as after a change of mind, and without any value, as most people install it; put
-    back where the other tests look for it."""
+    """Move the release to another namespace for the duration of the test."""
     helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait")
     make_namespace(kubectl, ELSEWHERE)
     try:
@@ -123,13 +123,15 @@ def moved(helm: Command, kubectl: Command, operator: Operator) -> Iterator[Opera
         operator.wait()
 
 
-def test_install_in_another_place(apply: Apply, run_name: str, request: pytest.FixtureRequest) -> None:
-    """The agents know another address: nothing is restarted for that, it is said, and a suspension moves the job."""
+def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, request: pytest.FixtureRequest) -> None:
+    """Agents keep the old address without a restart. Suspending and resuming moves them to the new operator."""
     job = apply(counting("moves", run_name, steps=100_000))
     job.wait_step(2)
     uids = job.uids()
     request.getfixturevalue("moved")
-    said = job.wait("it is said", lambda status: condition(status, "OperatorMismatch")["status"] == "True")
+    said = job.wait(
+        "the mismatch is reported", lambda status: condition(status, "OperatorMismatch")["status"] == "True"
+    )
     assert "Suspend and resume" in condition(said, "OperatorMismatch")["message"]
     assert said["attempt"] == 1 and said["restarts"]["total"] == 0 and job.uids() == uids
     job.patch({"runPolicy": {"suspend": True}})
@@ -137,7 +139,7 @@ def test_install_in_another_place(apply: Apply, run_name: str, request: pytest.F
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait("it trains under the new one", lambda s: s.get("state") == "Running" and s["attempt"] == 2)
     assert status["checkpoints"]["restored"]["step"] >= said["progress"]["highestStep"], (
-        "its last steps were kept on the way"
+        "suspending must not lose steps"
     )
     assert status["ready"] == "2/2" and condition(status, "OperatorMismatch")["status"] == "False"
 

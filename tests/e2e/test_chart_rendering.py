@@ -1,4 +1,4 @@
-"""What the chart renders with which values. Needs Helm, no cluster; stands here because Helm comes with the cluster."""
+"""Test chart rendering. These tests need only Helm, which is installed with the local cluster."""
 
 import json
 import subprocess
@@ -39,7 +39,7 @@ def test_lint() -> None:
     assert result.returncode == 0, result.stdout
 
 
-def test_what_stays_when_the_release_goes() -> None:
+def test_uninstall_keeps_crd_and_policies() -> None:
     """Jobs outlive the operator, so their definition and its rules do."""
     kept = {
         document["kind"]
@@ -54,8 +54,8 @@ def test_what_stays_when_the_release_goes() -> None:
     }
 
 
-def test_what_an_engineer_may_give() -> None:
-    """A digest, the switch of a chart around this one, a label that ours gives way to."""
+def test_digest_subchart_switch_and_pod_labels_are_supported() -> None:
+    """The chart accepts an image digest, a parent chart's `enabled` value and overridden pod labels."""
     digest = f"sha256:{'0' * 64}"
     values = (f"image.digest={digest}", "enabled=true", "podLabels.sidecar\\.istio\\.io/inject=yes")
     documents = render(*values, release="of-2024")
@@ -76,7 +76,7 @@ def test_openshift_chooses_the_user() -> None:
     assert context("security.openshift.io/v1") == context("v1/Pod") - users != context("v1/Pod")
 
 
-def test_the_operator_leaves_a_lost_node_as_soon_as_rank_pods_do() -> None:
+def test_operator_tolerates_lost_nodes_for_ten_seconds() -> None:
     taints = {"node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"}
     for values in ((), ("tolerations[0].key=mine",)):
         (deployment,) = [document for document in render(*values) if document["kind"] == "Deployment"]
@@ -90,7 +90,7 @@ def test_correlated_failure_backoff_can_be_turned_off() -> None:
     assert {"name": "CIUIC_MAX_CORRELATED_BACKOFF_SECONDS", "value": "0"} in container["env"]
 
 
-def test_chaos_is_off_unless_it_is_asked_for() -> None:
+def test_chaos_is_disabled_by_default() -> None:
     def told(*values: str) -> dict[str, str]:
         return {one["name"]: one.get("value", "") for one in operator_container(render(*values))["env"]}
 
@@ -100,7 +100,7 @@ def test_chaos_is_off_unless_it_is_asked_for() -> None:
     assert told("chaos.allowed=true")["CIUIC_CHAOS_ALLOWED"] == "true"
 
 
-def test_switches() -> None:
+def test_optional_resources_can_be_disabled() -> None:
     assert "CustomResourceDefinition" not in kinds(render("crds.install=false"))
     assert not {kind for kind in kinds(render("policies.install=false")) if "Admission" in kind}
     roles = [d for d in render("rbac.aggregate=false") if d["kind"] == "ClusterRole"]
@@ -127,7 +127,7 @@ def test_values_reach_the_operator() -> None:
     }
 
 
-def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
+def test_receiver_secrets_are_mounted_as_files() -> None:
     documents = render(*(f"alerts.receivers[0].{key}={value}" for key, value in RECEIVER.items()))
     (deployment,) = [document for document in documents if document["kind"] == "Deployment"]
     container = operator_container(documents)
@@ -137,7 +137,7 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
     assert mount["mountPath"] == f"{env['CIUIC_ALERTS_DIR']}/oncall" and mount["readOnly"]
     (volume,) = [v for v in deployment["spec"]["template"]["spec"]["volumes"] if v["name"] == "alerts-oncall"]
     assert volume["secret"]["secretName"] == "robot"
-    assert volume["secret"]["optional"], "a missing robot must not keep the operator from starting"
+    assert volume["secret"]["optional"], "a missing Secret must not prevent the operator from starting"
     assert "robot" not in json.dumps(env), "secrets are files, never environment"
     assert "CIUIC_ALERT_RECEIVERS" not in json.dumps(render("alerts=null"))
 
@@ -163,7 +163,7 @@ def test_receivers_are_told_by_name_and_their_secrets_by_files() -> None:
         ("deepseekjob", "podLabels=null,serviceAccount=null,image.repository=registry.corp:5000/ml/operator", ""),
     ],
 )
-def test_values_that_can_not_work_are_refused(release: str, setting: str, sentence: str) -> None:
+def test_unusable_values_are_rejected(release: str, setting: str, sentence: str) -> None:
     result = helm("template", release, str(CHART), "--set", *setting.split())
     assert (result.returncode != 0) == bool(sentence) and sentence in result.stderr, result.stderr
 
@@ -176,13 +176,13 @@ def test_receiver_namespaces_reach_the_operator() -> None:
     assert (receiver["namespaces"], receiver["language"]) == (["team-a", "ml-*"], "zh")
 
 
-def test_two_receivers_of_one_name_are_refused() -> None:
+def test_duplicate_receiver_names_are_rejected() -> None:
     twice = [f"alerts.receivers[{n}].{key}={value}" for n in (0, 1) for key, value in RECEIVER.items()]
     result = helm("template", "deepseekjob", str(CHART), "--set", ",".join(twice))
     assert result.returncode != 0 and "two receivers named oncall" in result.stderr
 
 
-def test_the_hub_is_named_as_its_service() -> None:
+def test_agent_server_address_matches_its_service() -> None:
     documents = render(release="other")
     env = {entry["name"]: entry.get("value") for entry in operator_container(documents)["env"]}
     (service,) = [document for document in documents if document["kind"] == "Service"]
@@ -191,7 +191,7 @@ def test_the_hub_is_named_as_its_service() -> None:
 
 
 def test_two_releases_share_no_object() -> None:
-    """Not even in kube-system. CRD, policies and webhook belong to one of them."""
+    """Object names differ even in kube-system. Only one release installs the CRD, policies and webhook."""
 
     def names(release: str) -> set[tuple[str, str, str]]:
         documents = render("crds.install=false", "policies.install=false", "webhook.enabled=false", release=release)
@@ -213,6 +213,6 @@ def test_two_releases_share_no_object() -> None:
         ("alerts.receivers[0].type=irc", "alerts/receivers/0/type"),
     ],
 )
-def test_a_wrong_value_is_named(setting: str, named: str) -> None:
+def test_schema_error_names_the_invalid_value(setting: str, named: str) -> None:
     result = helm("template", "deepseekjob", str(CHART), "--set", setting)
     assert result.returncode != 0 and named in result.stderr

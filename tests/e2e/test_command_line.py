@@ -1,4 +1,4 @@
-"""`kubectl deepseek status` and `logs` with real pods. (`submit` is in test_admission.)"""
+"""Test `kubectl deepseek` with real pods. `submit` is covered in test_admission.py."""
 
 from functools import partial
 from typing import Any
@@ -28,13 +28,13 @@ def test_following_a_rank_ends_with_the_job(apply: Apply, deepseek: Command, nam
     watched = deepseek("status", "talk", "-n", namespace, "--watch")
     assert "Complete" in watched.stdout.splitlines()[-1]
     assert job.status()["progress"]["step"] == 5 and job.status()["progress"]["loss"] == "1.5000", (
-        "what the script told"
+        "the status shows what the script reported"
     )
     every = deepseek("logs", "talk", "-n", namespace, "--rank", "all").stdout
     assert "[rank 0] line 4 of 0" in every and "[rank 1] line 4 of 1" in every and "[slot 1] [agent]" in every
 
 
-def test_a_failed_job_tells_what_failed_and_what_to_type(apply: Apply, deepseek: Command, namespace: str) -> None:
+def test_failed_job_shows_cause_and_remedy(apply: Apply, deepseek: Command, namespace: str) -> None:
     body = script("fail", FAIL)
     del body["metadata"]["labels"]
     apply(body)
@@ -48,7 +48,7 @@ def test_a_failed_job_tells_what_failed_and_what_to_type(apply: Apply, deepseek:
     assert failed.stderr.startswith("rank 1, RankFailed: ")
 
 
-def test_a_restart_by_hand_keeps_the_pods(apply: Apply, deepseek: Command, namespace: str) -> None:
+def test_manual_restart_keeps_pods(apply: Apply, deepseek: Command, namespace: str) -> None:
     body = script("again", "import time\ntime.sleep(3600)")
     del body["metadata"]["labels"]
     job = apply(body)
@@ -57,29 +57,29 @@ def test_a_restart_by_hand_keeps_the_pods(apply: Apply, deepseek: Command, names
     for _ in range(2):
         before = job.status()["attempt"]
         deepseek("restart", "again", "-n", namespace)
-        status = job.wait("it runs anew", partial(_runs_as, before + 1))
+        status = job.wait("the next attempt runs", partial(_runs_as, before + 1))
     assert job.uids() == uids and status["restarts"] == restarts(disruption=2)
     assert "RestartRequested" in deepseek("history", "again", "-n", namespace).stdout
 
 
-def test_chaos_is_what_it_is_called(apply: Apply, deepseek: Command, namespace: str, run_name: str) -> None:
+def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, namespace: str, run_name: str) -> None:
     body = counting("hurt", run_name, steps=100_000)
     body["spec"]["podTemplate"]["spec"]["containers"][0]["resources"] = {"limits": {"memory": "1Gi"}}
     job = apply(body)
     job.wait_state("Running")
     uids = job.uids()
     deepseek("chaos", "disk", "hurt", "--rank", "1", "-n", namespace)
-    status = job.wait("it is told", lambda status: _holds(status, "ResourcePressure"))
+    status = job.wait("the condition is set", lambda status: _holds(status, "ResourcePressure"))
     (short,) = (one["message"] for one in status["conditions"] if one["type"] == "ResourcePressure")
     assert short.endswith(" MiB of 64 MiB left in /dev/shm; raise memory.shm") and job.pod_name(1) in short
     told = deepseek("chaos", "memory", "hurt", "--rank", "1", "-n", namespace).stdout
     assert told == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
-    status = job.wait("it runs anew", partial(_runs_as, 2))
+    status = job.wait("the next attempt runs", partial(_runs_as, 2))
     assert (status["lastFailure"]["reason"], status["lastFailure"]["rank"]) == ("RankKilled", 1)
     assert "out of memory at the container's limit of 1.0 GiB" in status["lastFailure"]["message"]
     assert job.uids() == uids
     deepseek("chaos", "evict-pod", "hurt", "-n", namespace)
-    status = job.wait("it runs anew", partial(_runs_as, 3))
+    status = job.wait("the next attempt runs", partial(_runs_as, 3))
     assert status["restarts"] == restarts(software=1, disruption=1)
     assert status["lastFailure"]["reason"] == "PodEvicted" and job.uids()[1] == uids[1]
     refused = deepseek("chaos", "kill", "hurt", "--rank", "2", "-n", namespace, check=False)
@@ -106,15 +106,15 @@ while True:
     if beats < 20 or attempt != 2:
         print("beat" if attempt == 2 else "hum", beats, flush=True)
 """
-"""Only attempt 2 beats: the others would fall silent too whenever the machine pauses for as long."""
+"""Only attempt 2 prints the recurring line, so a slow machine cannot trigger that rule in other attempts."""
 
 
-def test_what_ranks_print_and_what_they_do_not(apply: Apply, deepseek: Command, namespace: str) -> None:
-    """A script that tells no progress: rank 1 says a bad line in attempt 1, and all fall silent in attempt 2."""
+def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Command, namespace: str) -> None:
+    """Rank 1 prints a fatal line in attempt 1, and all ranks stop printing in attempt 2."""
     job = apply(script("beats", BEAT, watchdog={"logRules": RULES}))
     job.wait_state("Running")
     uids = job.uids()
-    job.wait("a rule that only tells", lambda status: _holds(status, "LogRuleTriggered"))
+    job.wait("the Notify rule triggers", lambda status: _holds(status, "LogRuleTriggered"))
     status = job.wait("attempt 3", partial(_runs_as, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
     first, second = (entry["fingerprint"] for entry in status["failureHistory"])
@@ -130,7 +130,7 @@ def _holds(status: dict[str, Any], kind: str) -> bool:
     return any((one["type"], one["status"]) == (kind, "True") for one in status.get("conditions", ()))
 
 
-def test_a_job_that_is_not_there(deepseek: Command, chart: None) -> None:
+def test_missing_job_is_reported(deepseek: Command, chart: None) -> None:
     result = deepseek("status", "nowhere", check=False)
     assert result.returncode == 1
     assert result.stderr.startswith("error: there is no DeepSeekJob nowhere in namespace default;")

@@ -1,4 +1,4 @@
-"""A trained model leaves its checkpoints as others load it: transformers finds the held-out loss that the trainer had."""
+"""Test that Transformers loads an exported model and reproduces the trainer's evaluation loss."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ print("text", tokenizer.decode(tokenizer("In the beginning God created")["input_
 
 
 def export_job(run_name: str, *arguments: str) -> dict[str, Any]:
-    """The example, with this run and the volume of the pod, and a look at what was made."""
+    """Adapt the example Job to export this run to an emptyDir and evaluate the result."""
     body: dict[str, Any] = yaml.safe_load(EXAMPLE.read_text())
     spec = body["spec"]["template"]["spec"]
     spec["volumes"] = [{"name": "models", "emptyDir": {}}]
@@ -53,9 +53,7 @@ def export_job(run_name: str, *arguments: str) -> dict[str, Any]:
     return body
 
 
-def test_what_transformers_loads_is_what_was_trained(
-    uninterrupted: Reference, kubectl: Command, namespace: str
-) -> None:
+def test_exported_model_reproduces_evaluation_loss(uninterrupted: Reference, kubectl: Command, namespace: str) -> None:
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, "--dtype=fp32"))
     log = _finished(kubectl, namespace)
@@ -66,7 +64,7 @@ def test_what_transformers_loads_is_what_was_trained(
     assert "text In the beginning God created <|endoftext|>" in log
 
 
-def test_a_run_that_is_not_there_is_named(uninterrupted: Reference, kubectl: Command, namespace: str) -> None:
+def test_missing_checkpoint_is_reported(uninterrupted: Reference, kubectl: Command, namespace: str) -> None:
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
     kubectl(
         "apply", "-n", namespace, "-f", "-", stdin=export_job(uninterrupted.run_name, f"--checkpoint={STEPS + 1}.a1")

@@ -1,4 +1,4 @@
-"""Jobs that fail together have one cause: none of them is blamed, and whoever fails again waits for it to pass."""
+"""Test that jobs that fail together back off without excluding nodes."""
 
 from typing import Any
 
@@ -19,25 +19,26 @@ while True: time.sleep(1)
 """
 
 
-def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command, namespace: str) -> None:
+def test_repeated_correlated_failures_cause_backoff(apply: Apply, deepseek: Command, namespace: str) -> None:
     fleet = [apply(script(f"one-of-{JOBS}-{number}", ENDLESS, nodes=1)) for number in range(JOBS)]
     for job in fleet:
         job.wait("the first step", lambda status: status.get("progress", {}).get("highestStep", 0) > 0)
     attempt = 1
     while trains := [job for job in fleet if is_over(job, attempt) == "Running"]:
-        # That many fail is known a second later, and the first failure that is the site's costs no wait.
-        assert attempt < 10, "nobody ever waits"
+        # Detection takes a second, and the first correlated failure has no backoff.
+        assert attempt < 10, "the jobs never entered backoff"
         send([job.ranks(0) for job in trains], "SIGKILL")
         attempt += 1
     for job in fleet:
         status = job.wait_reason("CorrelatedFailure")
         assert f"because {JOBS} of {JOBS} jobs in the namespace failed within a minute." in status["message"]
-        assert "SIGKILL" in status["message"], "its own failure is said, too"
+        assert "SIGKILL" in status["message"], "the message includes the job's own failure"
     asked, *others = fleet
     before = asked.status()["attempt"]
     deepseek("restart", asked.name, "-n", namespace)
     asked.wait(
-        "nobody waits who is asked", lambda status: (status["attempt"], status["state"]) == (before + 1, "Running")
+        "a manual restart skips the backoff",
+        lambda status: (status["attempt"], status["state"]) == (before + 1, "Running"),
     )
     for job in others:
         status = job.status()
@@ -47,7 +48,7 @@ def test_many_jobs_fail_together_again_and_again(apply: Apply, deepseek: Command
 
 
 def is_over(job: TrainingJob, attempt: int) -> str:
-    """The start of this attempt. The state that the job has then: it trains, or waits."""
+    """Wait until the attempt is running or in backoff, and return the job's state."""
 
     def settled(status: dict[str, Any]) -> bool:
         return (status["attempt"], status["state"]) == (attempt, "Running") or status["reason"] == "CorrelatedFailure"

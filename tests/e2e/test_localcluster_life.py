@@ -1,6 +1,6 @@
 """Test removing, killing and restarting the local cluster. Nothing else may use the cluster during these tests.
 
-Run them with `pytest -m soak tests/e2e/test_localcluster_life.py`.
+Run them with `pytest -m soak tests/e2e/test_localcluster_lifecycle.py`.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Nodes that are avoided, that fail, that are about to go, or whose power is cut: their pods are made anew elsewhere."""
+"""Test that pods move off nodes that are excluded, faulty, draining or lost."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,10 +28,10 @@ SPREAD = {
     }
 }
 OTHER_WAY_ROUND = {"0-0": "1-1", "1-1": "0-0", "0-2": "1-2"}
-"""Pods, by slot and number, had the scheduler given the second node to slot 1."""
+"""Maps pods to those of the recorded trace, in which slot 1 ran on the second node."""
 ENDLESS = "import time\nwhile True: time.sleep(1)"
 RESTS = f"expr 13 '*' $CIUIC_ATTEMPT > /tmp/until; exec python -u /scripts/{RANK.name} train /tmp/until"
-"""Without torch, which the image lacks. It waits after step 13, and in the next attempt after step 26: between checkpoints."""
+"""This workload needs no PyTorch. It idles between checkpoints: after step 13, then after 26 in attempt 2."""
 
 
 @pytest.fixture(scope="module")
@@ -42,11 +42,11 @@ def second_node() -> Iterator[str]:
         localcluster("build-image", IMAGE, "--file", str(dockerfile), "--context", str(ROOT), "--node", "node2")
         yield "node2"
     finally:
-        localcluster("up", "--nodes", "1")  # else pods of later tests go where their images are not
+        localcluster("up", "--nodes", "1")  # Later tests need images that only the first node has.
 
 
 def nodes_of(job: TrainingJob) -> dict[int, str]:
-    """By slot, of the newest living pods."""
+    """Return the node name of each slot's current pod."""
     return {slot: pod["spec"].get("nodeName", "") for slot, pod in job.pods().items()}
 
 
@@ -55,7 +55,7 @@ def body() -> dict[str, Any]:
     return script("spread", ENDLESS, image=IMAGE, podTemplate=template)
 
 
-def test_a_node_to_be_avoided_is_left_with_the_next_restart(
+def test_excluded_node_is_vacated_at_next_restart(
     second_node: str, apply: Apply, deepseek: Command, namespace: str
 ) -> None:
     job = apply(body())
@@ -64,13 +64,13 @@ def test_a_node_to_be_avoided_is_left_with_the_next_restart(
     leaves, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
     told = deepseek("avoid-node", "spread", second_node, "-n", namespace)
     assert "on the node until the next restart" in told.stderr
-    assert job.uids() == uids, "what is healthy is not restarted for it"
+    assert job.uids() == uids, "excluding a node must not restart healthy pods"
     deepseek("restart", "spread", "-n", namespace)
-    job.wait("it runs anew", lambda status: status["attempt"] == 2 and status["state"] == "Running")
+    job.wait("the next attempt runs", lambda status: status["attempt"] == 2 and status["state"] == "Running")
     assert nodes_of(job) == {leaves: "node1", stays: "node1"} and job.uids()[stays] == uids[stays]
 
 
-def test_a_node_on_which_ranks_fail_twice_is_left(second_node: str, apply: Apply, kubectl: Command) -> None:
+def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kubectl: Command) -> None:
     wait_until("no other pod is in the way", lambda: not _living(kubectl))
     quick = {"spec": {"terminationGracePeriodSeconds": 1}}
     job = apply(script("lemon", ENDLESS, nodes=1, image=IMAGE, podTemplate=quick))
@@ -105,10 +105,10 @@ def test_a_lost_node_costs_one_restart(
     assert (status["lastFailure"]["reason"], status["lastFailure"]["node"]) == ("PodLost", second_node)
     status = job.wait_step(26)
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
-    assert status["checkpoints"]["restored"] == {"step": 10, "attempt": 1}, "of what is newer a half was lost"
+    assert status["checkpoints"]["restored"] == {"step": 10, "attempt": 1}, "newer snapshots lost a shard"
     after = job.uids()
     assert nodes_of(job) == {lost: "node1", stays: "node1"} and after[stays] == uids[stays]
-    wait_until("it is told", lambda: [reason for reason, _ in job.events()].count("Training") == 2)
+    wait_until("the second Training event", lambda: [reason for reason, _ in job.events()].count("Training") == 2)
     must_be("lost", job.events(), lives if lost == 1 else {OTHER_WAY_ROUND[pod]: life for pod, life in lives.items()})
     localcluster("start", second_node)
     wait_until("the lost node's pod has ended", lambda: uids[lost] not in _all_uids(kubectl, namespace))
@@ -118,7 +118,7 @@ def test_a_lost_node_costs_one_restart(
 
 @pytest.mark.soak
 def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> None:
-    """No neighbour misses it: Kubernetes says that the node is gone, after most of a minute."""
+    """With no peer to detect the loss, recovery waits until Kubernetes marks the node unreachable."""
     there = {"key": "kubernetes.io/hostname", "operator": "In", "values": [second_node]}
     preferred = {
         "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -139,7 +139,7 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
     assert nodes_of(job) == {0: "node1"}
 
 
-def test_a_node_that_is_about_to_go_is_left_with_a_last_checkpoint(
+def test_terminating_node_is_drained_with_a_final_checkpoint(
     second_node: str, apply: Apply, kubectl: Command, run_name: str
 ) -> None:
     job = apply(counting("notice", run_name, nodes=1, image=IMAGE, command=["sh", "-c", RESTS]))
@@ -163,6 +163,6 @@ def _all_uids(kubectl: Command, namespace: str) -> str:
 
 
 def _living(kubectl: Command) -> str:
-    """Of all jobs, those that were deleted included."""
+    """List the unfinished pods of all jobs, including deleted jobs."""
     ended = "status.phase!=Succeeded,status.phase!=Failed"
     return kubectl("get", "pods", "-A", "-l", "ciuic.io/job", f"--field-selector={ended}", "-o", "name").stdout

@@ -1,4 +1,4 @@
-"""The operator dies at the worst moments, agents are cut off, ranks leave things behind. Mostly with own scripts."""
+"""Test recovery from operator crashes, disconnected agents and leftover processes."""
 
 import json
 import time
@@ -22,10 +22,10 @@ def pods_ever(job: TrainingJob) -> list[str]:
     return [(event.get("regarding") or event["involvedObject"])["name"] for event in scheduled]
 
 
-# All four are in tests/component/operator/test_process.py; with real pods one of each is enough for every run.
+# Component tests cover all four crash points, so only two run here by default.
 @pytest.mark.parametrize("point", ["after-persist", pytest.param("after-act", marks=pytest.mark.soak)])
-def test_killed_around_an_attempt(point: str, apply: Apply, operator: Operator) -> None:
-    """The number that was persisted is used by the next life; nothing is started twice."""
+def test_operator_crash_does_not_start_an_attempt_twice(point: str, apply: Apply, operator: Operator) -> None:
+    """The restarted operator continues with the persisted attempt number."""
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
     before = job.uids()
@@ -44,7 +44,7 @@ def test_killed_around_an_attempt(point: str, apply: Apply, operator: Operator) 
 
 
 @pytest.mark.parametrize("point", [pytest.param("after-persist", marks=pytest.mark.soak), "after-act"])
-def test_killed_around_the_creation_of_pods(point: str, apply: Apply, operator: Operator) -> None:
+def test_operator_crash_does_not_create_pods_twice(point: str, apply: Apply, operator: Operator) -> None:
     with operator.crash_at(point, "next_incarnation", 2):
         job = apply(script("loop", ENDLESS))
         job.wait_state("Running")
@@ -53,30 +53,32 @@ def test_killed_around_the_creation_of_pods(point: str, apply: Apply, operator: 
     assert job.status()["attempt"] == 1
 
 
-def test_an_agent_cut_off_while_the_operator_restarts(apply: Apply, operator: Operator, run_name: str) -> None:
+def test_disconnected_agent_causes_no_restart_after_operator_restart(
+    apply: Apply, operator: Operator, run_name: str
+) -> None:
     job = apply(counting("count", run_name, steps=100_000))
     job.wait_step(2)
     before = job.uids()
     with cut_off(job.pods()[1]["status"]["podIP"]):
         operator.kill()
         operator.wait()
-        # A wrong restart would come as soon as the operator has heard one agent and not the other.
-        at = job.wait("one of two agents is heard", lambda s: s.get("ready") == "1/2")["progress"]["highestStep"]
+        # A false positive would occur when only one agent has connected.
+        at = job.wait("one of two agents is connected", lambda s: s.get("ready") == "1/2")["progress"]["highestStep"]
         watch_the_cut(job)
         assert job.status()["progress"]["highestStep"] > at + 20, "the ranks do not need the operator"
-    job.wait("both are heard", lambda s: s.get("ready") == "2/2")
+    job.wait("both agents are connected", lambda s: s.get("ready") == "2/2")
     status = job.status()
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == before
 
 
 def watch_the_cut(job: TrainingJob, seconds: float = 60.0) -> None:
-    """The cut lasts this long; a restart in it is seen at once."""
+    """Watch the job for `seconds` and fail as soon as it restarts."""
     end = time.monotonic() + seconds
-    wait_until("the cut's time", lambda: time.monotonic() > end or job.status()["attempt"] > 1)
+    wait_until("the observation period ends", lambda: time.monotonic() > end or job.status()["attempt"] > 1)
     assert job.status()["attempt"] == 1
 
 
-def test_a_rank_killed_while_the_operator_is_away(apply: Apply, operator: Operator) -> None:
+def test_rank_failure_during_operator_outage_is_recovered(apply: Apply, operator: Operator) -> None:
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
     before = job.uids()
@@ -91,7 +93,7 @@ def test_a_rank_killed_while_the_operator_is_away(apply: Apply, operator: Operat
 
 @pytest.mark.soak
 def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_name: str) -> None:
-    """A job that trains does not notice, and a rank that has died runs again soon after the return."""
+    """A healthy job keeps training, and a failed one recovers soon after the operator returns."""
     well, hurt = apply(tiny("tiny", run_name, steps=1_000_000)), apply(script("loop", ENDLESS))
     hurt.wait_state("Running")
     step, before = well.reach(10), (well.uids(), hurt.uids())
@@ -100,21 +102,21 @@ def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_n
         end = time.monotonic() + AWAY_SECONDS
         wait_until("ten minutes are over", lambda: time.monotonic() > end)
         hurt.signal_ranks(1)
-        assert well.reach(step) > step + AWAY_SECONDS / 10, "it trains on"
+        assert well.reach(step) > step + AWAY_SECONDS / 10, "training continues"
     finally:
         operator.scale(1)
     hurt.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
-    well.wait("its agents are heard again", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
+    well.wait("the agents reconnect", lambda s: s.get("ready") == "2/2" and s["progress"]["highestStep"] > step)
     assert well.status()["attempt"] == 1 and (well.uids(), hurt.uids()) == before
 
 
-def test_delete_with_the_operator_away(apply: Apply, operator: Operator) -> None:
+def test_job_can_be_deleted_during_operator_outage(apply: Apply, operator: Operator) -> None:
     job = apply(script("loop", ENDLESS))
     job.wait_state("Running")
     operator.scale(0)
     try:
         job.delete()
-        wait_until("pods go", lambda: job.pods() == {})
+        wait_until("the pods are deleted", lambda: job.pods() == {})
     finally:
         operator.scale(1)
 

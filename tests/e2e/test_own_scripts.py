@@ -1,4 +1,4 @@
-"""The examples of scripts of one's own, applied as they are: a rank dies, and they go on from what they kept."""
+"""Test that the unmodified custom script examples resume after a rank is killed."""
 
 import re
 from typing import Any
@@ -15,16 +15,16 @@ pytestmark = pytest.mark.e2e
 
 
 def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
-    """The job; its ConfigMap is applied."""
+    """Apply an example's ConfigMap and return its job manifest."""
     config, job = yaml.safe_load_all((ROOT / f"deploy/examples/{name}.yaml").read_text())
     kubectl("apply", "-n", namespace, "-f", "-", stdin=config)
     return dict(job)
 
 
-def test_a_torchrun_script(apply: Apply, kubectl: Command, namespace: str) -> None:
+def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:
     job = apply(example("own-script", kubectl, namespace))
     job.wait_state("Running")
-    wait_until("it has kept something", lambda: "step 20 loss" in said(job), job.describe)
+    wait_until("the script has saved its state", lambda: "step 20 loss" in said(job), job.describe)
     job.signal_ranks(1)
     status = job.wait_state("Complete")
     assert (status["attempt"], status["restarts"]["total"]) == (2, 1)
@@ -39,7 +39,7 @@ def said(job: TrainingJob) -> str:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["accelerate", "hf-trainer"])
-def test_a_script_with_a_library(apply: Apply, kubectl: Command, namespace: str, name: str) -> None:
+def test_library_example_resumes(apply: Apply, kubectl: Command, namespace: str, name: str) -> None:
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET | {"metadata": {"name": "tiny-s3"}})
     job = apply(example(name, kubectl, namespace))
     job.wait_committed(50)

@@ -1,4 +1,4 @@
-"""On a real pod: interface, huge pages, shared memory and cache are in force inside the ranks."""
+"""Test that network, huge page, shared memory and cache settings take effect inside ranks."""
 
 import json
 
@@ -26,7 +26,7 @@ time.sleep(3600)
 """
 
 
-def test_they_are_in_force(apply: Apply) -> None:
+def test_pod_settings_reach_the_ranks(apply: Apply) -> None:
     job = apply(
         script(
             "look",
@@ -43,7 +43,7 @@ def test_they_are_in_force(apply: Apply) -> None:
         found = [line.split("FACTS ", 1)[1] for line in log.splitlines() if "FACTS " in line]
         return dict(json.loads(found[0])) if found else {}
 
-    found = wait_until("the rank looked around", facts, job.describe)
+    found = wait_until("the rank prints its settings", facts, job.describe)
     assert found == {
         "thp": 1,
         "nccl": "=eth0",
@@ -67,4 +67,4 @@ def test_user_env_wins(apply: Apply) -> None:
         )
     )
     job.wait_state("Running")
-    wait_until("it is said", lambda: "IF lo" in job.tail(), job.describe)
+    wait_until("the rank prints the interface", lambda: "IF lo" in job.tail(), job.describe)

@@ -1,4 +1,4 @@
-"""Mistakes that only show later: on the job, as a sentence, and restarting nothing in a loop."""
+"""Test that configuration errors found at run time appear in the status and cause no restart loop."""
 
 from typing import Any
 
@@ -46,7 +46,7 @@ CASES: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_is_said(case: str, apply: Apply, run_name: str) -> None:
+def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str) -> None:
     changes, reason, words = CASES[case]
     job = apply(tiny("tiny", run_name, **changes))
     status = job.wait_reason(reason)
@@ -54,7 +54,7 @@ def test_it_is_said(case: str, apply: Apply, run_name: str) -> None:
     assert_nothing_loops(job)
 
 
-def test_a_rank_out_of_memory_says_so(apply: Apply, run_name: str) -> None:
+def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
     little = {"resources": {"requests": {"memory": "300Mi"}, "limits": {"memory": "300Mi"}}}
     template = {"spec": {"containers": [{"name": "trainer", **little}]}}
     job = apply(tiny("tiny", run_name, nodes=1, podTemplate=template))
@@ -62,7 +62,7 @@ def test_a_rank_out_of_memory_says_so(apply: Apply, run_name: str) -> None:
     assert "out of memory at the container's limit of " in status["message"]
 
 
-def test_wrong_credentials_that_are_corrected(apply: Apply, kubectl: Command, run_name: str) -> None:
+def test_corrected_credentials_apply_without_new_pods(apply: Apply, kubectl: Command, run_name: str) -> None:
     def give(secret: str) -> None:
         keys = {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": secret}
         apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "rotated"}, "stringData": keys})
@@ -74,17 +74,17 @@ def test_wrong_credentials_that_are_corrected(apply: Apply, kubectl: Command, ru
     assert_nothing_loops(job)
     pods = job.uids()
     give(S3_SECRET)
-    # The kubelet looks again within a minute or two, and at once at a pod that has changed.
+    # Changing a pod makes the kubelet refresh its Secrets immediately.
     kubectl("annotate", "pods", "--all", "-n", job.namespace, "looked-at=now")
     job.wait_committed(10)
     assert job.uids() == pods
 
 
 def assert_nothing_loops(job: TrainingJob) -> None:
-    """Nor when it is decided anew, as after each change of the spec: once to act, and once more to see what came of it."""
+    """Force two reconciles, one to act and one to observe, and assert that nothing is restarted."""
     for seconds in (100_000, 200_000):
         job.patch({"runPolicy": {"activeDeadlineSeconds": seconds}})
         generation = job.get()["metadata"]["generation"]
-        status = job.wait("decided anew", lambda status: status["observedGeneration"] == generation)  # noqa: B023
+        status = job.wait("the change is reconciled", lambda status: status["observedGeneration"] == generation)  # noqa: B023
     assert status.get("restarts", {}).get("total", 0) == 0 and status["attempt"] <= 1
     assert status.get("internal", {}).get("nextIncarnation", 0) in (0, 2), "no pod is created again"

@@ -1,7 +1,4 @@
-"""What can go wrong with checkpoints: none yet, lost, store away, altered, another job's, applied again at once.
-
-That training itself goes on with the same losses is in test_training.
-"""
+"""Test recovery when checkpoints are missing, corrupt, unreachable or owned by another job."""
 
 import os
 from collections.abc import Callable
@@ -17,7 +14,7 @@ from tests.support.cluster.ranks import send
 pytestmark = pytest.mark.e2e
 
 
-def test_a_pod_deleted_before_the_first_commit(apply: Apply, run_name: str) -> None:
+def test_pod_loss_before_first_commit_restarts_from_step_zero(apply: Apply, run_name: str) -> None:
     rare = {"everySteps": STEPS, "memory": {"everySteps": STEPS}}
     job = apply(counting("tiny", run_name, holds=(4,), checkpoint=rare))
     job.ranks(0).stand_still(4)
@@ -28,13 +25,13 @@ def test_a_pod_deleted_before_the_first_commit(apply: Apply, run_name: str) -> N
     assert sorted(step for attempt, step in job.run().losses if attempt == 2) == list(range(1, STEPS + 1))
 
 
-def test_s3_emptied_after_a_commit(apply: Apply, run_name: str, s3: S3, operator: Operator) -> None:
+def test_job_fails_if_committed_checkpoints_disappear(apply: Apply, run_name: str, s3: S3, operator: Operator) -> None:
     job = apply(counting("tiny", run_name, steps=100_000))
     job.wait_committed(10)
     pods = [job.pod_name(slot) for slot in (0, 1)]
     operator.scale(0)
     try:
-        # Not by force: an object deleted by force goes before its container, which would still commit.
+        # After a forced deletion, the container could still commit a checkpoint.
         job.kubectl("delete", "pod", *pods, "-n", job.namespace, "--wait=true")
         s3.delete(*[key for key in s3.keys(run_name) if "/OWNER" not in key])
     finally:
@@ -44,7 +41,7 @@ def test_s3_emptied_after_a_commit(apply: Apply, run_name: str, s3: S3, operator
     assert "step 0" in status["message"] and not status["internal"]["ranksStarted"]
 
 
-def test_s3_down_while_a_rank_dies(apply: Apply, run_name: str, store_down: Callable[[], None]) -> None:
+def test_job_restores_from_memory_during_s3_outage(apply: Apply, run_name: str, store_down: Callable[[], None]) -> None:
     job = apply(counting("tiny", run_name, holds=(12, 16)))
     at = job.ranks(0).stand_still(12)
     job.wait_committed(10)
@@ -52,14 +49,14 @@ def test_s3_down_while_a_rank_dies(apply: Apply, run_name: str, store_down: Call
     store_down()
     held.send("SIGCONT")
     killed.reach(at + 4, "SIGKILL")
-    job.wait("goes on from memory", lambda status: status.get("attempt") == 2 and status["state"] == "Running")
+    job.wait("the job resumes from memory", lambda status: status.get("attempt") == 2 and status["state"] == "Running")
     assert int(job.status()["checkpoints"]["restored"]["step"]) > at, "from memory, newer than what S3 has"
     store_down()
     status = job.wait_state("Complete")
     assert status["checkpoints"]["lastCommitted"]["step"] == STEPS
 
 
-def test_applied_again_at_once(apply: Apply, run_name: str, s3: S3) -> None:
+def test_recreated_job_resumes(apply: Apply, run_name: str, s3: S3) -> None:
     body = counting("tiny", run_name, steps=100)
     job = apply(body)
     job.wait_committed(10)
@@ -72,7 +69,7 @@ def test_applied_again_at_once(apply: Apply, run_name: str, s3: S3) -> None:
     assert not old & set(job.uids().values()), "no dying pod is adopted"
 
 
-def test_applied_again_with_all_agents_killed(apply: Apply, run_name: str) -> None:
+def test_recreated_job_resumes_after_forced_pod_deletion(apply: Apply, run_name: str) -> None:
     body = counting("tiny", run_name, steps=100)
     job = apply(body)
     job.wait_committed(10)
@@ -86,7 +83,7 @@ def test_applied_again_with_all_agents_killed(apply: Apply, run_name: str) -> No
     assert not old & set(job.uids().values()), "no dying pod is adopted"
 
 
-def test_a_second_job_on_a_living_run_waits(apply: Apply, run_name: str) -> None:
+def test_second_job_waits_for_an_active_run(apply: Apply, run_name: str) -> None:
     first = apply(counting("first", run_name, steps=100_000))
     first.wait_step(2)
     second = apply(counting("second", run_name, steps=100_000))
@@ -98,7 +95,7 @@ def test_a_second_job_on_a_living_run_waits(apply: Apply, run_name: str) -> None
 
 
 def suspended(job: TrainingJob) -> None:
-    """With the checkpoint of step 20, and that of the step at which it was asked to."""
+    """Suspend the job so that it has a checkpoint at step 20 and a later, final one."""
     job.ranks(0).stand_still(22)
     job.wait_committed(20)
     job.patch({"runPolicy": {"suspend": True}})
@@ -107,7 +104,7 @@ def suspended(job: TrainingJob) -> None:
     job.wait_state("Suspended")
 
 
-def test_an_altered_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S3) -> None:
+def test_corrupt_shard_is_quarantined_and_reported(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(counting("tiny", run_name, holds=(22,)))
     suspended(job)
     newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
@@ -121,7 +118,7 @@ def test_an_altered_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S
     assert any(reason == "RestoreFailed" and damage in note for reason, note in job.events()), job.events()
 
 
-def test_a_missing_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S3) -> None:
+def test_missing_shard_is_reported_and_older_checkpoint_restored(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(counting("tiny", run_name, holds=(22,)))
     suspended(job)
     newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
@@ -132,8 +129,8 @@ def test_a_missing_shard_is_refused_and_said(apply: Apply, run_name: str, s3: S3
     assert any("rank-00001" in note for _, note in job.events()), job.events()
 
 
-def test_two_crashes_around_one_step(apply: Apply, run_name: str) -> None:
-    """Two ranks die within the copying of a step, twice: what is restored is always one attempt's, whole."""
+def test_crashes_during_snapshots_do_not_mix_attempts(apply: Apply, run_name: str) -> None:
+    """After each of two crashes, all restored shards come from a single attempt."""
     job = apply(counting("tiny", run_name, steps=5 * STEPS, checkpoint={"memory": {"everySteps": 1}}))
     first, second = job.ranks(1), job.ranks(0)
     at = first.reach(15, "SIGKILL")
@@ -151,8 +148,8 @@ def test_all_ranks_killed_at_once_cost_one_restart(apply: Apply, run_name: str) 
     assert status["attempt"] == 2 and status["restarts"]["total"] == 1
 
 
-def test_an_agent_that_is_killed_comes_back_with_its_copies(apply: Apply, run_name: str) -> None:
-    """Its container ends with it, and its ranks; the pod stays, and what it has in memory."""
+def test_snapshots_survive_an_agent_crash(apply: Apply, run_name: str) -> None:
+    """The container restarts, but the pod and its memory tier remain."""
     job = apply(counting("tiny", run_name, holds=(16,)))
     at = job.ranks(0).stand_still(16)
     before = job.uids()

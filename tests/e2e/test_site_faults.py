@@ -1,4 +1,4 @@
-"""The site fails under a job that trains: its pods stay, and it costs what it must."""
+"""Test that infrastructure outages cause no unnecessary restarts or pod replacements."""
 
 import time
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 ENDLESS = 1_000_000
 MINUTE = 60.0
 QUICK = {"restarts": {"max": 20}, "timeouts": {"stepSeconds": 10, "checkpointSeconds": 10}}
-"""A cut may strike in either phase."""
+"""A network partition can begin in either phase, so both timeouts are short."""
 FILLS = """
 import pathlib, time
 pathlib.Path("/scratch/checkpoint").write_bytes(bytes(40 * 2**20))
@@ -32,8 +32,8 @@ def trained_on(job: TrainingJob, uids: dict[int, str], restarts: int = 0) -> Non
 
 
 @pytest.mark.soak
-def test_an_api_server_that_answers_nothing_for_a_minute(apply: Apply, run_name: str, s3: S3) -> None:
-    """Watches show nothing, the operator ends with its Lease, kubelets can not say that they live."""
+def test_training_continues_during_api_server_outage(apply: Apply, run_name: str, s3: S3) -> None:
+    """Watches stall, the operator loses its Lease and kubelets cannot send heartbeats."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     job.wait_committed(10)
     uids = job.uids()
@@ -45,20 +45,20 @@ def test_an_api_server_that_answers_nothing_for_a_minute(apply: Apply, run_name:
 
 
 @pytest.mark.soak
-def test_a_store_that_answers_nothing_for_a_minute(apply: Apply, run_name: str) -> None:
+def test_training_continues_during_s3_outage(apply: Apply, run_name: str) -> None:
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     committed = int(job.wait_committed(10)["checkpoints"]["lastCommitted"]["step"])
     uids = job.uids()
     with frozen("s3"):
         at, until = int(job.status()["progress"]["highestStep"]), time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["progress"]["highestStep"]) > at + 20, "nobody waits for it"
+        assert int(job.status()["progress"]["highestStep"]) > at + 20, "training must not wait for S3"
     job.wait_committed(committed + 50)
     trained_on(job, uids)
 
 
 @pytest.mark.soak
-def test_a_store_that_is_slow_for_a_minute(apply: Apply, run_name: str, s3: S3) -> None:
+def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     job.wait_committed(10)
     uids = job.uids()
@@ -69,25 +69,25 @@ def test_a_store_that_is_slow_for_a_minute(apply: Apply, run_name: str, s3: S3) 
             time.monotonic() + MINUTE,
         )
         wait_until("a minute is over", lambda: time.monotonic() > until)
-        assert int(job.status()["progress"]["highestStep"]) > at + 20, "nobody waits for it"
-        assert newest(s3, run_name) > before, "and what can be is still committed"
+        assert int(job.status()["progress"]["highestStep"]) > at + 20, "training must not wait for S3"
+        assert newest(s3, run_name) > before, "checkpoints are still committed"
     trained_on(job, uids)
 
 
-def test_two_pods_that_do_not_reach_each_other(apply: Apply, run_name: str) -> None:
-    """The operator hears both. Their ranks wait in a collective, and after a restart for each other."""
+def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> None:
+    """Both agents stay connected, while their ranks block in a collective and then in the rendezvous."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS, watchdog=QUICK, training={"eval": {"everySteps": 0}}))
     job.wait_step(30)
     uids, addresses = job.uids(), [pod["status"]["podIP"] for _, pod in sorted(job.pods().items())]
     with apart(*addresses):
         status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
     assert status["lastFailure"]["reason"] == "NetworkPartition" and "node" not in status["lastFailure"]
-    job.wait("it trains again", lambda status: status["state"] == "Running")
+    job.wait("training resumes", lambda status: status["state"] == "Running")
     trained_on(job, uids, restarts=1)
 
 
 @pytest.mark.soak
-def test_an_image_that_is_gone_when_a_pod_has_to_be_made_anew(apply: Apply, run_name: str) -> None:
+def test_replacement_pod_waits_for_missing_image(apply: Apply, run_name: str) -> None:
     with tagged("ciuic/deepseek-train:latest", "ciuic/soon-gone:test") as image:
         job = apply(tiny("tiny", run_name, steps=ENDLESS, image=image))
         job.wait_committed(10)
@@ -96,30 +96,32 @@ def test_an_image_that_is_gone_when_a_pod_has_to_be_made_anew(apply: Apply, run_
             job.delete_pod(1)
             status = job.wait_reason("ImageUnavailable")
             assert image in status["message"]
-        job.wait("it trains again", lambda status: status["attempt"] == 2 and status["state"] == "Running")
+        job.wait("training resumes", lambda status: status["attempt"] == 2 and status["state"] == "Running")
         assert job.uids()[0] == stays and job.status()["restarts"]["total"] == 1
         job.delete()
 
 
 @pytest.mark.soak
-def test_a_pod_that_is_lost_while_the_watches_say_nothing(apply: Apply, run_name: str) -> None:
-    """The hub misses its agent, and whatever the operator believes of its pods by then is asked anew."""
+def test_lost_pod_is_replaced_while_watches_are_stalled(apply: Apply, run_name: str) -> None:
+    """Missed heartbeats make the operator read its pods from the API server again."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     job.wait_committed(10)
     stays, began = job.uids()[0], time.monotonic()
     with silent_watches():
         job.delete_pod(1, grace_seconds=0)
-        status = job.wait("it trains again", lambda status: status["attempt"] == 2 and status["state"] == "Running")
+        status = job.wait("training resumes", lambda status: status["attempt"] == 2 and status["state"] == "Running")
     print(f"trains again after {time.monotonic() - began:.0f} s")
     assert job.uids()[0] == stays and status["restarts"]["total"] == 1
 
 
 @pytest.mark.soak
-def test_a_pod_that_writes_more_than_its_volume_may_hold(apply: Apply) -> None:
-    """The kubelet ends it, and the next one would fill it again."""
+def test_exceeded_volume_limit_is_reported(apply: Apply) -> None:
+    """The kubelet evicts the pod, and a replacement would fill the volume again."""
     mounted = {"name": "trainer", "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}]}
     volume = {"name": "scratch", "emptyDir": {"sizeLimit": "20Mi"}}
     template = {"spec": {"containers": [mounted], "volumes": [volume]}}
     job = apply(script("fills", FILLS, nodes=1, podTemplate=template))
-    status = job.wait("it is told", lambda status: status.get("lastFailure", {}).get("reason") == "StorageExceeded")
+    status = job.wait(
+        "the eviction is reported", lambda status: status.get("lastFailure", {}).get("reason") == "StorageExceeded"
+    )
     assert "scratch" in status["lastFailure"]["message"] and "sizeLimit" in status["lastFailure"]["message"]

@@ -89,11 +89,11 @@ def count_restarts(operator: Operator) -> int:
 def kill_rank_and_wait(victim: TrainingJob) -> None:
     """Kill one rank and wait for the next attempt. Fail if the job is put in backoff in between."""
     # Without new progress, a repeated kill would trigger the job's own crash-loop backoff.
-    attempt = victim.wait_step(victim.status().get("highestStep", 0) + 10)["attempt"]
+    attempt = victim.wait_step(victim.status().get("progress", {}).get("highestStep", 0) + 10)["attempt"]
     victim.signal_ranks(1)
 
     def has_recovered(status: dict[str, Any]) -> bool:
-        assert "backoff" not in status, status["pause"]
+        assert "backoff" not in status, status["backoff"]
         return bool(status["attempt"] == attempt + 1 and status["state"] == "Running")
 
     victim.wait("the next attempt runs", has_recovered)

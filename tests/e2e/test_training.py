@@ -1,4 +1,4 @@
-"""The tiny job trains, loses a rank, a pod, its operator, and ends with the same losses, bit for bit."""
+"""Test that losses stay bitwise identical after the failure of a rank, a pod or the operator."""
 
 import math
 
@@ -14,12 +14,12 @@ pytestmark = pytest.mark.e2e
 VOCABULARY = 1024
 
 
-def test_it_learns(uninterrupted: Reference) -> None:
+def test_loss_decreases(uninterrupted: Reference) -> None:
     run, status, _ = uninterrupted
     losses = run.by_step()
     assert sorted(losses) == list(range(1, STEPS + 1)), "each step once"
     assert run.repeats == [], "no step of an attempt twice"
-    assert losses[1] == pytest.approx(math.log(VOCABULARY), abs=0.5), "starts as one who knows nothing"
+    assert losses[1] == pytest.approx(math.log(VOCABULARY), abs=0.5), "the initial prediction is uniform"
     assert losses[1] - losses[STEPS] > 1.0
     assert math.log(VOCABULARY) - run.evaluations[STEPS] > 1.0, "on the held-out part too"
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0
@@ -27,7 +27,7 @@ def test_it_learns(uninterrupted: Reference) -> None:
 
 
 def assert_same(interrupted: TrainingJob, clean: Run) -> Run:
-    """Every step's loss, in the attempt that counts, equals that of the run without a fault."""
+    """Assert that each step's final loss equals that of the uninterrupted run."""
     run = interrupted.run()
     assert run.by_step() == clean.by_step()
     assert run.repeats == []
@@ -35,15 +35,15 @@ def assert_same(interrupted: TrainingJob, clean: Run) -> Run:
 
 
 def hold_as_told(job: TrainingJob, step: int, slot: int = 0, attempt: int = 1) -> int:
-    """As `hold`, and until the operator has said that the attempt trains. One that is over before it looks again trains untold."""
+    """Pause training until the operator emits the Training event, which a short attempt could otherwise skip."""
     at = job.ranks(slot).reach(step, "SIGSTOP", attempt)
     told = {"attempt": attempt, "reason": "Training"}
     job.wait(f"attempt {attempt} trains", lambda status: told.items() <= status.items())
-    wait_until("so does its event", lambda: [reason for reason, _ in job.events()].count("Training") >= attempt)
+    wait_until("the Training event", lambda: [reason for reason, _ in job.events()].count("Training") >= attempt)
     return at
 
 
-def test_a_killed_rank_goes_on_from_memory(uninterrupted: Reference, apply: Apply, run_name: str, lives: Lives) -> None:
+def test_killed_rank_resumes_from_memory(uninterrupted: Reference, apply: Apply, run_name: str, lives: Lives) -> None:
     job = apply(tiny("tiny", run_name))
     at = hold_as_told(job, 12)
     before = job.uids()
@@ -55,7 +55,7 @@ def test_a_killed_rank_goes_on_from_memory(uninterrupted: Reference, apply: Appl
     assert status["attempt"] == 2 and status["restarts"] == restarts(software=1)
     assert status["lastFailure"]["reason"] == "RankKilled" and "SIGKILL" in status["lastFailure"]["message"]
     assert status["lastFailure"]["rank"] == 1 and "recoveredSeconds" in status["lastFailure"]
-    assert 0 < float(status["progress"]["ettr"]) < 1, "what the recovery took is no training"
+    assert 0 < float(status["progress"]["ettr"]) < 1, "recovery time lowers the ETTR"
     assert any(reason == "Restoring" and "from memory" in note for reason, note in job.events()), job.events()
     must_be("killed", job.all_events(), lives)
     assert_same(job, uninterrupted.run)
@@ -72,7 +72,7 @@ def test_a_deleted_pod_is_replaced(uninterrupted: Reference, apply: Apply, run_n
     hold_as_told(job, at + 3, attempt=2)
     job.go_on()
     status = job.wait_state("Complete")
-    assert status.get("progress", {}).get("lostSteps", 0) == 0, "all ranks wrote a last checkpoint before it went"
+    assert status.get("progress", {}).get("lostSteps", 0) == 0, "the drain wrote a final checkpoint"
     after = job.uids()
     assert after[0] == before[0] and after[1] != before[1]
     assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
@@ -80,7 +80,9 @@ def test_a_deleted_pod_is_replaced(uninterrupted: Reference, apply: Apply, run_n
     assert_same(job, uninterrupted.run)
 
 
-def test_all_pods_deleted_goes_on_from_s3(uninterrupted: Reference, apply: Apply, run_name: str, s3: S3) -> None:
+def test_job_resumes_from_s3_after_losing_all_pods(
+    uninterrupted: Reference, apply: Apply, run_name: str, s3: S3
+) -> None:
     job = apply(tiny("tiny", run_name))
     job.hold(12)
     job.wait_committed(10)
@@ -94,7 +96,7 @@ def test_all_pods_deleted_goes_on_from_s3(uninterrupted: Reference, apply: Apply
     assert kept[-1] == STEPS and len(kept) <= 4, "checkpoint.keep.last, and what an attempt was restored from"
 
 
-def test_a_rank_that_stands_still_is_named_and_restarted(
+def test_hung_rank_is_identified_and_restarted(
     uninterrupted: Reference, apply: Apply, run_name: str, s3: S3, deepseek: Command, namespace: str, lives: Lives
 ) -> None:
     job = apply(tiny("tiny", run_name))
@@ -104,7 +106,7 @@ def test_a_rank_that_stands_still_is_named_and_restarted(
         {"watchdog": {"timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds", "evalSeconds"), 5)}}
     )
     job.wait("attempt 2", lambda status: status.get("attempt") == 2)
-    job.patch({"watchdog": None})  # else a machine that pauses for as long makes another hang
+    job.patch({"watchdog": None})  # A slow machine could otherwise trigger a second hang.
     hold_as_told(job, at + 2, attempt=2)
     job.go_on()
     status = job.wait_state("Complete")
@@ -120,7 +122,7 @@ def test_a_rank_that_stands_still_is_named_and_restarted(
     assert_same(job, uninterrupted.run)
 
 
-def test_the_operator_deleted_twice_changes_nothing(
+def test_operator_restarts_do_not_affect_training(
     uninterrupted: Reference, apply: Apply, run_name: str, operator: Operator, lives: Lives
 ) -> None:
     job = apply(tiny("tiny", run_name))
@@ -155,11 +157,11 @@ def test_suspend_and_resume(
     status = job.wait_state("Complete")
     assert status["attempt"] == 2 and status["restarts"]["total"] == 0
     losses = {step: loss for (attempt, step), loss in job.run().losses.items() if attempt == 2}
-    assert min(losses) == stopped_at + 1, "goes on where it stopped"
+    assert min(losses) == stopped_at + 1, "training resumes at the next step"
     must_be("suspended", job.all_events(), lives)
 
 
-def test_without_watchdog_it_fails_and_says_why(apply: Apply, run_name: str) -> None:
+def test_job_without_watchdog_fails_with_a_remedy(apply: Apply, run_name: str) -> None:
     body = counting("count", run_name, holds=(3,))
     body["metadata"]["labels"] = {}
     job = apply(body)

@@ -1,4 +1,4 @@
-"""Virtual time: a heap of things to happen. Nothing of the simulation looks at a real clock."""
+"""A virtual clock with an event queue. The simulation never reads real time."""
 
 import heapq
 import itertools
@@ -12,7 +12,7 @@ EPOCH = datetime(2026, 11, 30, tzinfo=UTC)
 @dataclass
 class Clock:
     now: float = 0.0
-    """Seconds since the beginning of the story."""
+    """Seconds since the start of the scenario."""
     _heap: list[tuple[float, int, Callable[[], None]]] = field(default_factory=list)
     _order: "itertools.count[int]" = field(default_factory=itertools.count)
 

@@ -1,5 +1,6 @@
-"""A pretend cluster around the real planner: API objects with watch lag, pods that start and end, an operator that may
-die at any moment, messages that are lost, late or repeated. The agents in the pods are `actor.Actor`s.
+"""A simulated cluster that runs the real planner.
+
+It models watch lag, pod lifecycles, operator crashes, and lost, delayed or duplicated messages.
 """
 
 from collections.abc import Iterable
@@ -39,31 +40,31 @@ from tests.support import builders
 from tests.support.recorded_traces import Lives
 
 START_SECONDS = (0.5, 4.0)
-"""From a pod's creation until its container runs."""
+"""The range of delays between a pod's creation and the start of its container."""
 END_SECONDS = (0.2, 5.0)
-"""From a pod's deletion until it is gone."""
+"""The range of delays between a pod's deletion and its removal."""
 
 
 @dataclass
 class Network:
-    """Between pods and operator. Each message is lost, late or repeated with these chances."""
+    """The simulated network, with probabilities for message loss and duplication."""
 
     loss: float = 0.0
     repeat: float = 0.0
     delay_seconds: float = 0.05
     cut: set[str] = field(default_factory=set)
-    """Pod UIDs whose messages do not pass."""
+    """The UIDs of pods that cannot reach the operator."""
     apart: set[frozenset[str]] = field(default_factory=set)
-    """Pairs of pods that do not reach each other; a pod alone reaches none."""
+    """Pairs of pods that cannot reach each other. A single-element set isolates that pod from all others."""
 
 
 @dataclass
 class Operator:
-    """One life of the operator process: what it remembers is gone with it."""
+    """The in-memory state of one operator process, which a crash discards."""
 
     pods: dict[str, Pod] = field(default_factory=dict)
     reports: dict[str, tuple[Report, float, float]] = field(default_factory=dict)
-    """The newest, when it came, and since when there was no pause."""
+    """Each pod's latest report, its arrival time and the time since which heartbeats have been regular."""
     directives: dict[str, Directive] = field(default_factory=dict)
     started_at: float = 0.0
 
@@ -81,54 +82,54 @@ class Cluster:
     pods: dict[str, Pod] = field(default_factory=dict)
     actors: dict[str, Actor] = field(default_factory=dict)
     unreachable: dict[str, Actor] = field(default_factory=dict)
-    """In pods that Kubernetes gave up: nobody hears them and they hear nobody, but the store and each other they reach."""
+    """Pods on unreachable nodes. They still reach S3 and each other, but not the operator."""
     truth: Truth = field(default_factory=Truth)
     operator: Operator | None = None
     spare_nodes: int = 0
-    """Beside one for each slot."""
+    """The number of nodes in addition to one per slot."""
     too_small: bool = False
-    """The spare nodes are free, and take no pod."""
+    """Whether the spare nodes are too small to fit a pod."""
     leaving: set[str] = field(default_factory=set)
-    """Nodes that are about to be taken away, as a taint says that keeps new pods off."""
+    """Nodes that have a termination taint and accept no new pods."""
     site_fails: bool = False
-    """Most of the other jobs have failed of late."""
+    """Whether most other jobs have failed recently."""
     suspended: bool = False
-    """runPolicy.suspend, as somebody has it now."""
+    """The current value of runPolicy.suspend."""
     restart_asked: str = ""
     watch_lag_seconds: float = 0.2
     watch_stands_until: float = 0.0
-    """No event gets to the operator before."""
+    """Watch events are delayed until this time."""
     image_gone: bool = False
-    """No new pod starts."""
+    """Whether image pulls fail for new pods."""
     clock_off_seconds: float = 0.0
-    """What the operator takes for the time is so much later."""
+    """The offset of the operator's clock from simulated time."""
     memory_every: int = 2
     persist_every: int = 6
-    """Steps between copies into memory, and between those of them that are uploaded."""
+    """The number of steps between checkpoint uploads."""
     upload_seconds: tuple[float, float] = (0.3, 2.5)
     crash_next: str | None = None
-    """after-persist | after-act: the operator's next pass with an urgent plan ends there."""
+    """The point at which the operator crashes during its next urgent plan: after-persist or after-act."""
     names: set[str] = field(default_factory=set)
     corrupt: set[CheckpointId] = field(default_factory=set)
     """Checkpoints in the store whose shards fail their checksum."""
     deleted: list[tuple[str, CheckpointId]] = field(default_factory=list)
-    """By retention, and in which pod."""
+    """The pod UID and checkpoint of each deletion by the retention policy."""
     poisoned: set[int] = field(default_factory=set)
-    """Steps whose samples make the model's numbers go wrong, for whoever does not leave them out."""
+    """Steps whose samples make the loss diverge unless they are skipped."""
     left_out: dict[CheckpointId, frozenset[Skip]] = field(default_factory=dict)
-    """What the state in a checkpoint knows to leave out."""
+    """The skipped sample ranges stored in each checkpoint."""
     crash_in_copy: bool = False
-    """When the next slot has copied a step, the rank of one that has not is killed."""
+    """Whether to kill a rank when only some slots have written the next snapshot."""
     moves: int = 0
-    """Pods that ran on another node than the first of their slot."""
+    """The number of pods that ran on a node other than their slot's original one."""
     takeovers: int = 0
-    """Slots that spares got."""
+    """The number of spare promotions."""
     reasons: set[str] = field(default_factory=set)
-    """All that the status has given."""
+    """Every reason that has appeared in the status."""
     events: dict[tuple[str, str], None] = field(default_factory=dict)
-    """Reason and message of each, in the order of their first time: later ones are not sent."""
+    """The distinct (reason, message) events, in order of first occurrence."""
     lives: Lives = field(default_factory=dict)
-    """Of all pods there were."""
+    """The state transitions of every pod."""
     story: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -137,7 +138,7 @@ class Cluster:
         self._collectives()
 
     def hold_an_earlier_run(self, steps: tuple[int, ...]) -> None:
-        """Attempt 1 of a job object that is gone wrote checkpoints of these steps."""
+        """Add checkpoints at the given steps, as if a deleted job had written them."""
         self.store.hold_an_earlier_job(steps, self.spec.nodes)
         self.truth.released.append((1, None))
 
@@ -147,7 +148,7 @@ class Cluster:
         return self.spec.training.steps
 
     def _collectives(self) -> None:
-        """One step for the attempt whose ranks stand ready in every slot; a missing one holds all."""
+        """Advance by one step each attempt whose ranks are ready in all slots."""
         groups: dict[int, dict[int, Actor]] = {}
         for actor in (*self.actors.values(), *self.unreachable.values()):
             ranks = actor.ranks
@@ -169,13 +170,13 @@ class Cluster:
         return len(uids) < 2 or not any(apart <= uids for apart in self.network.apart)
 
     def beside(self, actor: Actor, step: int) -> Actor | None:
-        """The next slot, or the one before, if it is reached now."""
+        """Return the peer at the given ring offset, or None if it is unreachable."""
         slot = (actor.slot + step) % self.spec.nodes
         found = [other for other in self.neighbours(actor) if other.slot == slot]
         return max(found, key=lambda other: other.incarnation, default=None)
 
     def neighbours(self, actor: Actor) -> list[Actor]:
-        """Those in the ring beside it that reach it now, also when it has not heard yet that it has a slot."""
+        """Return a pod's reachable ring peers, even if its agent does not know its slot yet."""
         slot = self._slot_of(actor)
         near = get_peer_slots(slot, self.spec.nodes) if slot != SPARE else ()
         beside = [other for other in self.actors.values() if self._slot_of(other) in near]
@@ -188,7 +189,7 @@ class Cluster:
     # --- the operator's process -------------------------------------------------------------------------------
 
     def start_operator(self) -> None:
-        """A live list of the pods, no reports: agents connect within seconds."""
+        """Start an operator that has a current pod list and no reports."""
         self.operator = operator = Operator(pods=dict(self.pods), started_at=self.clock.now)
         self.note("operator starts")
         self._tick(operator)
@@ -251,7 +252,7 @@ class Cluster:
         }
 
     def reconcile(self, operator: Operator) -> None:
-        """Observe, plan, persist, act, tell: as `reconcile` and `execute` do it."""
+        """Observe, plan, persist, act and send directives, in the same order as the real controller."""
         world = self.world(operator)
         plan = planner.plan(world)
         if plan.status != self.status:
@@ -271,7 +272,7 @@ class Cluster:
             elif isinstance(action, DeletePod) and action.uid in self.pods:
                 self.delete_pod(action.uid)
             elif isinstance(action, DeletePod):
-                operator.pods.pop(action.uid, None)  # the server has answered that there is none
+                operator.pods.pop(action.uid, None)  # The API server returned 404.
         if plan.urgent and self.crash_next == "after-act":
             self.crash_next = None
             self.stop_operator()
@@ -309,12 +310,12 @@ class Cluster:
         )
         self.pods[uid] = pod
         self._note_life(uid)
-        operator.pods[uid] = pod  # the answer to the creation, before any watch event
+        operator.pods[uid] = pod  # The create response arrives before the watch event.
         seconds = self.random.uniform(*START_SECONDS)
         self.clock.after(seconds / 2, lambda: self._schedule(uid, job.deprioritized_nodes, seconds / 2))
 
     def give_slot(self, operator: Operator, action: PromoteSpare) -> None:
-        """Its labels, and not yet its agent, know the slot."""
+        """Assign a slot to a spare pod. Its agent learns the slot from a later directive."""
         pod = self.pods.get(action.uid)
         if pod is None:
             return
@@ -324,15 +325,15 @@ class Cluster:
         self.change_pod(replace(pod, slot=action.slot, incarnation=action.incarnation))
         operator.pods[pod.uid] = self.pods[pod.uid]
         if pod.uid in self.actors:
-            self.actors[pod.uid].incarnation = action.incarnation  # as its neighbours are told it
+            self.actors[pod.uid].incarnation = action.incarnation  # Peers identify the pod by this number.
 
     def _free(self) -> list[str]:
-        """Nodes that hold no living pod: each takes one. A node that was lost is soon another machine of its name."""
+        """Return the nodes that can accept a pod. A lost node is replaced by one with the same name."""
         taken = {pod.node for pod in self.pods.values() if not pod.deleting}
         return [name for name in self.nodes() if name not in taken and name not in self.leaving]
 
     def _schedule(self, uid: str, uses_last: tuple[str, ...], seconds: float) -> None:
-        """And again until there is a node for it."""
+        """Assign a pod to a node, retrying until one is available."""
         pod = self.pods.get(uid)
         if pod is None or pod.deleting:
             return
@@ -382,7 +383,7 @@ class Cluster:
         )
 
     def lose_pod(self, uid: str) -> None:
-        """Its node is unreachable: Kubernetes gives the pod up, and its processes live on."""
+        """Evict a pod from an unreachable node while its processes keep running."""
         pod = self.pods.get(uid)
         if pod is None or pod.deleting:
             return
@@ -393,7 +394,7 @@ class Cluster:
         self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._gone(uid))
 
     def copied(self, actor: Actor) -> None:
-        """A slot has copied a step into its memory."""
+        """Inject a pending crash after a slot has written a snapshot."""
         if not self.crash_in_copy:
             return
         mine = max(actor.memory)
@@ -404,7 +405,7 @@ class Cluster:
             self.note(f"a rank is killed after {actor.uid} copied {mine}, with {len(late)} slots left to copy it")
 
     def agent_exits(self, uid: str) -> None:
-        """With code 0: the pod is done, unless it is being deleted anyway."""
+        """Mark a pod as Succeeded unless it is being deleted."""
         pod = self.pods.get(uid)
         if pod is not None and not pod.deleting:
             self.change_pod(replace(pod, phase="Succeeded"))
@@ -419,14 +420,14 @@ class Cluster:
     def _note_life(self, uid: str) -> None:
         pod, life = self.pods.get(uid), self.lives.setdefault(uid.removeprefix("uid-tiny-"), [])
         if pod is None or pod.deleting:
-            state = "gone" if pod is None else "ending"
+            state = "deleted" if pod is None else "terminating"
         else:
-            state = {"Pending": "made" if pod.node is None else "placed", "Running": "runs"}.get(pod.phase, "")
+            state = {"Pending": "created" if pod.node is None else "scheduled", "Running": "running"}.get(pod.phase, "")
         if state and (not life or life[-1][0] != state):
             life.append((state, self.clock.now))
 
     def _show(self, uid: str) -> None:
-        """The watch brings the change to the operator of that moment, later."""
+        """Deliver a pod change to the current operator after the watch lag."""
         self._note_life(uid)
         operator = self.operator
 
@@ -446,7 +447,7 @@ class Cluster:
     # --- messages ---------------------------------------------------------------------------------------------
 
     def report(self, uid: str, report: Report) -> None:
-        """From an agent to the operator, and the directive back as the reply."""
+        """Deliver an agent's report to the operator and reply with the current directive."""
 
         def arrive() -> None:
             operator, actor = self.operator, self.actors.get(uid)
@@ -486,7 +487,7 @@ class Cluster:
         return self.random.expovariate(1 / self.network.delay_seconds) if self.network.delay_seconds else 0.0
 
     def hurt(self, *shows_as: Reason) -> Cause:
-        """Something happens that may cost one restart: of this attempt, or of any for one of these reasons."""
+        """Record a fault that justifies one restart: of this attempt, or of any attempt for the given reasons."""
         self.truth.causes.append(Cause(self.clock.now, self.status.attempt, frozenset(shows_as)))
         return self.truth.causes[-1]
 

@@ -1,4 +1,4 @@
-"""What can happen to a job, drawn from a seed. Each returns what it did, for the story, or None when it hit nothing."""
+"""Seeded fault injections. Each returns a description, or None if it found no target."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ def kill_rank(cluster: Cluster) -> str | None:
 
 
 def rank_hangs(cluster: Cluster) -> str | None:
-    """In a place of its own, which names it, or in the collective that its peers wait in."""
+    """Hang a rank, either in an identifiable frame or in the same collective as its peers."""
     running = [
         ranks for actor in _living(cluster) if (ranks := actor.ranks) is not None and ranks.alive and ranks.ready
     ]
@@ -92,7 +92,7 @@ def store_outage(cluster: Cluster) -> str | None:
 
 
 def store_outage_and_pod_lost(cluster: Cluster) -> str | None:
-    """With the pod a shard of every memory copy is lost: only the store, which is away, has a whole checkpoint."""
+    """Stop S3 and delete a pod, so that no complete checkpoint is reachable."""
     if store_outage(cluster) is None:
         return None
     return f"store down, and {delete_pod(cluster)}"
@@ -105,7 +105,7 @@ def network_cut(cluster: Cluster) -> str | None:
     actor = cluster.random.choice(actors)
     uid = actor.uid
     cluster.network.cut.add(uid)
-    if cluster.spec.nodes > 1 and not cluster.neighbours(actor):  # now nobody hears it
+    if cluster.spec.nodes > 1 and not cluster.neighbours(actor):  # The pod is now fully isolated.
         cluster.hurt(Reason.POD_LOST)
     seconds = cluster.random.choice((cluster.random.uniform(2, 60), FOR_LONG_SECONDS))
     cluster.clock.after(seconds, lambda: cluster.network.cut.discard(uid))
@@ -113,20 +113,20 @@ def network_cut(cluster: Cluster) -> str | None:
 
 
 def hub_deaf(cluster: Cluster) -> str | None:
-    """Every pod is well, and the operator hears none."""
+    """Disconnect all agents from the operator while their pods stay healthy."""
     cut = {actor.uid for actor in _living(cluster)}
     cluster.network.cut |= cut
     cluster.clock.after(cluster.random.uniform(5, 40), lambda: cluster.network.cut.difference_update(cut))
-    return "the operator hears nobody"
+    return "all agents are disconnected"
 
 
 def pods_apart(cluster: Cluster) -> str | None:
-    """Some pods reach no other pod, and perhaps not the operator: then all that nobody hears may be replaced."""
+    """Isolate some pods from their peers and sometimes also from the operator."""
     actors = _living(cluster)
     alone = [actor.uid for actor in actors if cluster.random.random() < 0.4]
     if not alone or len(actors) < cluster.spec.nodes:
         return None
-    pairs = {frozenset((uid,)) for uid in alone}  # nor those that are made later
+    pairs = {frozenset((uid,)) for uid in alone}  # This also covers pods created later.
     cut = set(alone) if cluster.random.random() < 0.7 else set()
     cause = cluster.hurt(Reason.POD_LOST, Reason.NETWORK_PARTITION, Reason.HANG)
     cluster.network.apart |= pairs
@@ -135,7 +135,7 @@ def pods_apart(cluster: Cluster) -> str | None:
     def heal() -> None:
         cluster.network.apart -= pairs
         cluster.network.cut -= cut
-        cluster.clock.after(LATE_SECONDS, over)  # the operator hears of it
+        cluster.clock.after(LATE_SECONDS, over)  # Allow time for the operator to notice.
 
     def over() -> None:
         cause.is_spent = True
@@ -156,8 +156,9 @@ def bad_network(cluster: Cluster) -> str | None:
 
 
 def nodes_unreachable(cluster: Cluster) -> str | None:
-    """Of all slots, or of slot 0 and perhaps others. Whole, the old attempt goes on and commits past the step at which its
-    successor forks from it, which then has a fault of its own.
+    """Make slot 0's node and some or all others unreachable.
+
+    If all are, the old attempt keeps committing past the new attempt's restore point, and the new attempt also fails.
     """
     living = sorted(_living(cluster), key=lambda actor: actor.slot)
     whole = cluster.random.random() < 0.7
@@ -169,21 +170,19 @@ def nodes_unreachable(cluster: Cluster) -> str | None:
     cluster.hurt()
     if whole:
         cluster.clock.after(cluster.random.uniform(5, 20), lambda: strike(cluster, kill_rank))
-    return f"unreachable, and they live on: {', '.join(actor.uid for actor in lost)}"
+    return f"unreachable, but still running: {', '.join(actor.uid for actor in lost)}"
 
 
 def crash_in_copy(cluster: Cluster) -> str | None:
-    """Once or twice on end: the slots hold copies of one step by two attempts."""
+    """Kill a rank during a snapshot, sometimes twice, so that slots have one step from different attempts."""
     cluster.crash_in_copy = True
     if cluster.random.random() < 0.5:
         cluster.clock.after(cluster.random.uniform(4, 10), lambda: setattr(cluster, "crash_in_copy", True))
-    return "a rank will die while a step is copied"
+    return "a rank will be killed during a snapshot"
 
 
 def memory_copies_altered(cluster: Cluster) -> str | None:
-    """Found when the next attempt looks for sound copies, so one has to come. The newest, or all that are as new as what
-    the store holds: then only the store, which is away, has that.
-    """
+    """Corrupt a pod's recent snapshots and kill a rank to force a restore, usually during an S3 outage."""
     running = [actor for actor in _living(cluster) if actor.memory and actor.local.state is AgentState.RUNNING]
     if not running:
         return None
@@ -196,22 +195,23 @@ def memory_copies_altered(cluster: Cluster) -> str | None:
     actor.memory -= altered
     actor.uploading.pending -= altered
     names = ", ".join(str(copy) for copy in sorted(altered))
-    return f"memory copies {names} of {actor.uid} altered, and {kill_rank(cluster)}"
+    return f"snapshots {names} of {actor.uid} corrupted, and {kill_rank(cluster)}"
 
 
 def corrupt_newest(cluster: Cluster) -> str | None:
-    """Not the last good one: then there is nothing to go on from, and failing is right."""
+    """Corrupt the newest checkpoint in S3, unless it is the only valid one."""
     good = sorted((c for c in cluster.store.manifests - cluster.corrupt if cluster.truth.counts(c)), reverse=True)
     if len(good) < 2:
         return None
     cluster.corrupt.add(good[0])
     cluster.hurt(Reason.RESTORE_FAILED)
-    return f"{good[0]} altered in the store"
+    return f"{good[0]} corrupted in S3"
 
 
 def samples_poisoned(cluster: Cluster) -> str | None:
-    """Of a step to come. It costs one restart, whatever befalls the job then: nobody uses them again. Mostly a rank dies soon
-    after, before there is a checkpoint that knows of them.
+    """Make a future step diverge, which must cause only one rollback.
+
+    Usually a rank is also killed before any checkpoint records the skipped samples.
     """
     ahead = cluster.random.randint(1, 8)
     step = cluster.status.highest_step + ahead
@@ -226,7 +226,7 @@ def samples_poisoned(cluster: Cluster) -> str | None:
 
 
 def node_leaves(cluster: Cluster) -> str | None:
-    """Another machine of its name comes after a while."""
+    """Taint a node for termination and later replace it with one of the same name."""
     nodes = sorted({pod.node for pod in cluster.pods.values() if pod.node is not None and not pod.deleting})
     if not nodes:
         return None
@@ -235,7 +235,7 @@ def node_leaves(cluster: Cluster) -> str | None:
         cluster.hurt()
     cluster.leaving.add(node)
     cluster.clock.after(cluster.random.uniform(5, 60), lambda: cluster.leaving.discard(node))
-    return f"{node} is about to go"
+    return f"{node} is terminating"
 
 
 def site_fails(cluster: Cluster) -> str | None:
@@ -248,7 +248,7 @@ def site_fails(cluster: Cluster) -> str | None:
 
 
 def suspend(cluster: Cluster) -> str | None:
-    """Somebody changes his mind, perhaps before the last pod is gone."""
+    """Suspend the job and resume it, possibly before all pods have terminated."""
 
     def resume() -> None:
         cluster.suspended = False
@@ -264,14 +264,14 @@ def suspend(cluster: Cluster) -> str | None:
 def ask_for_a_restart(cluster: Cluster) -> str | None:
     cluster.hurt()
     cluster.restart_asked = str(cluster.clock.now)
-    return "a restart is asked for"
+    return "restart requested"
 
 
 Fault = Callable[[Cluster], str | None]
 
 
 def strike(cluster: Cluster, fault: Fault, tries: int = 6) -> None:
-    """When there is something to hit, now or a little later."""
+    """Inject a fault, trying again later if it has no target yet."""
     what = fault(cluster)
     if what is not None:
         cluster.note(what)
@@ -310,4 +310,4 @@ FAULTS: tuple[Fault, ...] = (
     samples_poisoned,
 )
 FROM_OUTSIDE: tuple[Fault, ...] = (node_leaves, node_leaves, site_fails, suspend, suspend, ask_for_a_restart)
-"""What people and the site do to a job that may be in trouble already."""
+"""These user actions and cluster events can overlap with the job's own faults."""

@@ -1,6 +1,6 @@
-"""What must hold in every story, judged by what really happened there and not by what planner or agents believe.
+"""Invariants checked against the simulation's ground truth.
 
-Called by `cluster` at each persisted plan, each start of ranks and each deletion of a checkpoint.
+They run on every persisted plan, rank start and checkpoint deletion.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ if TYPE_CHECKING:
     from tests.sim.pod import Actor
 
 CERTAIN_SECONDS = 5.0
-"""A pod that could be heard within this is not lost."""
+"""A pod that was reachable within this period must not be declared lost."""
 BACK_SECONDS = 3.0
-"""After this somebody has heard a pod that is reached again, also where messages get lost."""
+"""A heartbeat from a reconnected pod arrives within this period, even with message loss."""
 LATE_SECONDS = 1.0
-"""What happened so shortly before a decision may have been unknown then."""
+"""The planner may not yet know about events that are this recent."""
 NEEDED = 2
-"""The newest so many that count are never deleted."""
+"""This many of the newest checkpoints on the lineage must never be deleted."""
 
 
 class Violation(AssertionError):
-    """An invariant of the design does not hold; the message tells what happened before."""
+    """The simulation violated an invariant."""
 
 
 @dataclass
 class Cause:
-    """Something that may cost the job one restart."""
+    """A fault that justifies one restart."""
 
     at: float
     attempt: int
-    """The one that it befell: none after that needs to be ended for it."""
+    """The attempt during which the fault occurred."""
     shows_as: frozenset[Reason]
-    """What it is called when it comes to light, in whichever attempt; empty when it is over with its attempt."""
+    """The restart reasons that the fault explains in any attempt. If empty, it affects only its own attempt."""
     is_spent: bool = False
 
 
@@ -51,9 +51,9 @@ def identity(reference: CheckpointRef | None) -> CheckpointId | None:
 @dataclass
 class Truth:
     released: list[tuple[int, CheckpointId | None]] = field(default_factory=list)
-    """Attempts whose ranks were let go, in that order, and what they started from."""
+    """The attempts that started their ranks, in order, each with the checkpoint it restored."""
     heard: dict[str, float] = field(default_factory=dict)
-    """By pod UID: when it last reached the operator's network or a neighbour, for long enough to be heard."""
+    """The last time each pod, by UID, could deliver a heartbeat to the operator or a peer."""
     reached_since: dict[str, float] = field(default_factory=dict)
     causes: list[Cause] = field(default_factory=list)
     released_at: float = 0.0
@@ -65,7 +65,7 @@ class Truth:
             self.heard[uid] = now
 
     def counts(self, checkpoint: CheckpointId) -> bool:
-        """Whether the next attempt would go on with what led to this checkpoint, and lose nothing that it contains."""
+        """Return whether a checkpoint is on the current lineage."""
         limit: int | None = None
         for attempt, restored in reversed(self.released):
             if attempt == checkpoint.attempt:
@@ -80,13 +80,13 @@ class Truth:
     def check(self, cluster: Cluster, world: World, plan: Plan) -> None:
         before, after = cluster.status, plan.status
         if after.attempt < before.attempt or after.next_incarnation < before.next_incarnation:
-            raise Violation(f"a number went back: {before.attempt}->{after.attempt}")
+            raise Violation(f"a counter decreased: {before.attempt}->{after.attempt}")
         if before.state in TERMINAL and after.state is not before.state:
-            raise Violation(f"{before.state} is not the end: {after.state}")
+            raise Violation(f"the job left terminal state {before.state} for {after.state}")
         if after.restarts.total > before.restarts.total:
             self._check_restart(before.attempt, plan)
             if plan.reason is Reason.RESTORE_FAILED and not {*before.quarantined} <= {*after.quarantined}:
-                # Both are tried on another node: they may be damaged, or what has read them twice.
+                # Both checkpoints are retried on another node, because the node may be at fault.
                 self.causes += [Cause(cluster.clock.now, after.attempt, frozenset({plan.reason})) for _ in range(2)]
         if plan.reason is Reason.POD_LOST:
             self._check_loss(cluster, world, plan)
@@ -98,13 +98,13 @@ class Truth:
         if after.ranks_started and not before.ranks_started:
             self._check_release(cluster, world, plan)
             if any(pod.node in cluster.leaving for pod in world.current_pods.values()):
-                # What only that pod's memory holds is trained on from there, and saved as it leaves.
+                # The job restores this pod's snapshot and then drains it, which takes another restart.
                 self.causes.append(Cause(cluster.clock.now, after.attempt, frozenset()))
             self.released.append((after.attempt, identity(after.restored)))
             self.released_at = cluster.clock.now
 
     def _check_restart(self, attempt: int, plan: Plan) -> None:
-        """It has a cause of its own: what cost nothing pays for no later one."""
+        """Check that a restart is explained by a fault that has not explained an earlier one."""
 
         def explains(cause: Cause) -> bool:
             if cause.shows_as:
@@ -117,22 +117,22 @@ class Truth:
         own.is_spent = True
 
     def _check_loss(self, cluster: Cluster, world: World, plan: Plan) -> None:
-        """Nobody heard it, which is no fault of the operator's."""
+        """Check that a pod declared lost was unreachable and that most other pods were connected."""
         named = [pod for pod in world.pods if pod.name in plan.message]  # the watch may lag behind
         if any(cluster.clock.now - self.heard.get(pod.uid, 0.0) < CERTAIN_SECONDS for pod in named) or not named:
-            raise Violation(f"called lost, and somebody hears it: {plan.message}")
+            raise Violation(f"a reachable pod was declared lost: {plan.message}")
         silent = [agent for agent in world.slot_agents.values() if agent.heartbeat_age_seconds > CERTAIN_SECONDS]
         if 2 * len(silent) > cluster.spec.nodes:
             raise Violation(f"{len(silent)} of {cluster.spec.nodes} pods are silent, and one is blamed: {plan.message}")
 
     def _check_account(self, before: JobStatus, after: JobStatus) -> None:
-        """No more is kept than there was time, nothing that is lost is found again, and what is written stays small."""
+        """Check that goodput stays within elapsed time, lost steps never decrease and lists stay bounded."""
         account = after.goodput
         if account is None:
             return
         for share in (after.ettr, after.ettr_last_hour):
             if share is not None and not 0 <= float(share) <= 1:
-                raise Violation(f"a share of {share}: {account}")
+                raise Violation(f"ETTR {share} is out of range: {account}")
         pairs = list(zip(account.marks, account.marks[1:], strict=False))
         if any(
             b.productive_milliseconds < a.productive_milliseconds
@@ -140,25 +140,25 @@ class Truth:
             or b.productive_milliseconds - a.productive_milliseconds > b.elapsed_milliseconds - a.elapsed_milliseconds
             for a, b in pairs
         ):
-            raise Violation(f"more is kept than there was time, or marks go back: {account}")
+            raise Violation(f"productive time decreased or exceeds elapsed time: {account}")
         if (
             after.lost_steps < before.lost_steps
             or len(after.failure_history) > MAX_FAILURE_HISTORY
             or len(account.marks) > 24
         ):
             raise Violation(
-                f"steps were found again, or a list grows: {before.lost_steps} {after.lost_steps} {account}"
+                f"lost steps decreased or a list is too long: {before.lost_steps} {after.lost_steps} {account}"
             )
 
     def _check_release(self, cluster: Cluster, world: World, plan: Plan) -> None:
-        """What is chosen counts, is whole, is the newest that is known, and is waited for where the store is needed."""
+        """Check that the selected checkpoint is the newest complete, reachable one on the lineage."""
         status, run = plan.status, world.reports[0].run
         if run is None or run.scanned_attempt != status.attempt:
-            raise Violation(f"attempt {status.attempt} starts on an old look at the run: {run}")
+            raise Violation(f"attempt {status.attempt} starts on a stale scan of the run: {run}")
         chosen = identity(status.restored)
         slots = sorted(directive.slot for directive in plan.directives.values() if directive.run)
         if slots != list(range(cluster.spec.nodes)):
-            raise Violation(f"only slots {slots} are let go")
+            raise Violation(f"only slots {slots} are started")
         newest = self._newest_known(world)
         if chosen is None:
             self._check_step_0(plan, run, newest)
@@ -169,7 +169,7 @@ class Truth:
             if newest and chosen.step > limit:
                 raise Violation(f"restored {chosen}, which is suspect beyond {limit}, although there is {newest}")
         if not self.counts(chosen):
-            raise Violation(f"restored {chosen}, which is of a dead branch: {self.released}")
+            raise Violation(f"restored {chosen}, which is on an abandoned branch: {self.released}")
         self._check_whole(cluster, plan, chosen, run)
         if chosen.step < newest:
             raise Violation(
@@ -178,15 +178,15 @@ class Truth:
 
     def _check_step_0(self, plan: Plan, run: RunState, newest: int) -> None:
         if run.store is not StoreState.OK:
-            raise Violation("started at step 0, and nobody knows what the store holds")
+            raise Violation("started at step 0 while S3 was unavailable")
         if newest or plan.status.last_committed is not None:
-            raise Violation(f"started at step 0 beside {run.manifests}, {plan.status.last_committed}")
+            raise Violation(f"started at step 0 despite {run.manifests}, {plan.status.last_committed}")
         warned = any(isinstance(action, EmitEvent) and action.warning for action in plan.actions)
         if self.released and (plan.reason is not Reason.NO_CHECKPOINT_YET or not warned):
-            raise Violation(f"started at step 0 again and did not say so: {plan.reason} {plan.actions}")
+            raise Violation(f"started at step 0 again without a warning: {plan.reason} {plan.actions}")
 
     def _newest_known(self, world: World, limit: int | None = None) -> int:
-        """Its step. What the store does not show any more is of no use; while it is away, what was committed counts."""
+        """Return the newest restorable step. During an S3 outage, the last commit is assumed to exist."""
         status, run = world.job.status, world.reports[0].run
         nodes, reports = len(world.reports), world.reports
         found = set.intersection(
@@ -206,24 +206,24 @@ class Truth:
                 continue  # a spare
             restore, actor = directive.restore, cluster.actors.get(uid)
             if restore is None or restore.checkpoint != chosen:
-                raise Violation(f"{uid} is told another checkpoint than {chosen}: {restore}")
+                raise Violation(f"{uid} is directed to a checkpoint other than {chosen}: {restore}")
             if restore.tier == Tier.S3 and run.store is not StoreState.OK:
-                raise Violation(f"{uid} is let go to a store that is away")
+                raise Violation(f"{uid} is directed to restore from S3 during an outage")
             in_memory = restore.tier == Tier.MEMORY and (actor is None or chosen in actor.memory)
             if restore.tier == Tier.PEER and actor is not None:
-                slot = (directive.slot + 1) % cluster.spec.nodes  # a spare may not have heard yet which one it is
+                slot = (directive.slot + 1) % cluster.spec.nodes  # A spare may not know its slot yet.
                 in_memory = any(chosen in other.kept for other in cluster.actors.values() if other.slot == slot)
             if not in_memory and chosen not in cluster.store.manifests:
-                raise Violation(f"{uid} can not have its shard of {chosen} from {restore.tier}")
+                raise Violation(f"{uid} cannot get its shard of {chosen} from {restore.tier}")
 
     # --- agents
 
     def check_adoption(self, actor: Actor, attempt: int) -> None:
         if actor.leftovers or (actor.ranks is not None and actor.ranks.alive):
-            raise Violation(f"{actor.uid} is ready for attempt {attempt}, and something of {actor.ranks} lives there")
+            raise Violation(f"{actor.uid} is ready for attempt {attempt} while processes of {actor.ranks} remain")
 
     def check_start(self, cluster: Cluster, actor: Actor, directive: Directive) -> None:
-        """Reachable pods run one attempt; each starts an attempt once; what it starts from it has."""
+        """Check that a pod starts an attempt once, has its checkpoint and overlaps with no older attempt."""
         wanted = directive.restore.checkpoint if directive.restore else None
         if actor.started >= directive.attempt:
             raise Violation(f"attempt {directive.attempt} is started twice in {actor.uid}")
@@ -232,7 +232,7 @@ class Truth:
         if (directive.attempt, wanted) not in self.released:
             raise Violation(f"{actor.uid} starts {directive.attempt} from {wanted}, released were {self.released}")
         if actor.uid in cluster.unreachable:
-            return  # it knows no better
+            return  # An unreachable pod cannot know about newer attempts.
         if cluster.status.ranks_started and cluster.status.attempt != directive.attempt:
             raise Violation(f"{actor.uid} starts attempt {directive.attempt}, the job is at {cluster.status.attempt}")
         for uid, other in cluster.actors.items():
@@ -241,7 +241,7 @@ class Truth:
                 raise Violation(f"{uid} still runs attempt {other.ranks.attempt} when {directive.attempt} starts")
 
     def check_deletion(self, cluster: Cluster, uid: str, checkpoint: CheckpointId) -> None:
-        """Nobody deletes what the newest attempt may need, whatever he was told last."""
+        """Check that a deleted checkpoint is not needed by the newest attempt."""
         counting = sorted((c for c in cluster.store.manifests if self.counts(c)), reverse=True)
         needed = {*counting[:NEEDED], self.released[-1][1]}
         if checkpoint in needed:

@@ -1,7 +1,4 @@
-"""One pod of the simulation: the real supervisor around pretend ranks, memory tier and uploads.
-
-Ranks of an attempt make a step when the ranks of that attempt run in every slot, as collectives would have it.
-"""
+"""A simulated pod that runs the real supervisor with fake ranks, memory tier and uploads."""
 
 from __future__ import annotations
 
@@ -46,9 +43,9 @@ STEP_SECONDS = 0.5
 MEMORY_COPIES = 3
 CHECK_SECONDS = 0.3
 COPY_SECONDS = 0.3
-"""Until a neighbour begins to copy, and until it has."""
+"""The delay before replication to a peer starts, and also its maximum duration."""
 COLLECTIVE = "torch/distributed/distributed_c10d.py:2501 all_reduce"
-"""Where ranks wait for their peers."""
+"""The stack frame in which ranks wait for their peers."""
 LOOK_SECONDS = (0.05, 0.6)
 LOAD_SECONDS = (0.5, 1.5)
 
@@ -62,15 +59,15 @@ class Ranks:
     alive: bool = True
     exit_code: int | None = None
     ready: bool = False
-    """Loaded, and waiting for its peers."""
+    """Whether the rank has loaded its state and can join collectives."""
     phase: Phase = Phase.COMPILE
-    """Until the first step, for which all have to meet."""
+    """The phase stays COMPILE until all ranks complete the first step."""
     moved_at: float = 0.0
     left_out: frozenset[Skip] = frozenset()
-    """Here places are steps."""
+    """The skipped sample ranges. The simulation uses one sample per step."""
     rollback: Rollback | None = None
     hangs_at: str = ""
-    """The frame it stands in for ever; empty while it comes to the collectives of its peers."""
+    """The stack frame in which the rank hangs, or an empty string if it is healthy."""
 
 
 @dataclass
@@ -85,11 +82,11 @@ class Actor:
     leftovers: int = 0
     memory: set[CheckpointId] = field(default_factory=set)
     kept: set[CheckpointId] = field(default_factory=set)
-    """Copies of what the slot before holds in memory."""
+    """Replicas of the previous slot's snapshots."""
     kept_due: set[CheckpointId] = field(default_factory=set)
-    """Those that had not been uploaded when they were copied."""
+    """Replicas whose upload was still pending when they were made."""
     started: int = 0
-    """The marker in the memory tier: survives a restart of the container."""
+    """The last started attempt. It is stored in the memory tier and survives container restarts."""
     restored: CheckpointId | None = None
     restore_failed: RestoreFailure | None = None
     restoring: CheckpointId | None = None
@@ -100,10 +97,10 @@ class Actor:
     life: int = 0
     gone: bool = False
     neighbours: dict[int, float] = field(default_factory=dict)
-    """By incarnation: for how long they have not answered."""
+    """The seconds for which each peer, by incarnation, has been unreachable."""
     told: tuple[object, ...] = ()
     copy_seconds: tuple[float, float] = (0.0, 0.3)
-    """How long a copy into memory takes. It may be cut short by a fault between one slot's and the next's."""
+    """The range of snapshot durations. A fault can occur when only some slots have finished."""
     upload_seconds: tuple[float, float] = field(init=False)
     uploading: Uploading = field(init=False)
 
@@ -112,7 +109,7 @@ class Actor:
         self.uploading = Uploading(self)
 
     def boot(self) -> None:
-        """The agent's process starts, perhaps not for the first time in this pod."""
+        """Start or restart the agent process."""
         self.life += 1
         self.local = supervisor.boot(self.started, self.cluster.clock.now)
         self.directive, self.ranks, self.run, self.claimed = None, None, None, 0
@@ -129,7 +126,7 @@ class Actor:
         return f"{self.uid}/{self.life}"
 
     def _check(self) -> None:
-        """Preflight, and which memory copies are sound."""
+        """Simulate the preflight checks and snapshot verification."""
         self.checked = False
 
         def known() -> None:
@@ -138,7 +135,7 @@ class Actor:
         self.later(self.cluster.random.uniform(0.1, CHECK_SECONDS), known)
 
     def later(self, seconds: float, what: Callable[[], None]) -> None:
-        """In this life of the agent, or never."""
+        """Schedule a callback that is dropped if the agent exits or restarts first."""
         life = self.life
 
         def call() -> None:
@@ -171,7 +168,7 @@ class Actor:
         }
 
     def _keep_copies(self) -> None:
-        """Of the newest that the slot before has, when its ranks run in the same attempt."""
+        """Replicate the previous slot's newest snapshot if both pods run the same attempt."""
         before, ranks, directive = self.cluster.beside(self, -1), self.ranks, self.directive
         if before is None or ranks is None or directive is None or not before.memory:
             return
@@ -187,7 +184,7 @@ class Actor:
         if same and ranks.attempt == directive.attempt and newest not in self.kept:
             self.later(self.cluster.random.uniform(0.0, COPY_SECONDS), copied)
 
-    # --- what the operator says
+    # --- directives
 
     def hear(self, directive: Directive) -> None:
         if self.gone or self.slot != SPARE == directive.slot:
@@ -206,7 +203,7 @@ class Actor:
         self.act()
 
     def act(self) -> None:
-        """Step the supervisor and do what it asks, until it asks nothing new."""
+        """Step the supervisor and apply its effects until its state is stable."""
         for _ in range(4):
             before = self.local
             facts = Facts(
@@ -227,7 +224,7 @@ class Actor:
             self.send()
 
     def _worth_telling(self) -> tuple[object, ...]:
-        """What is reported at once when it changes, as in `reporter`; everything else waits for the next second."""
+        """Return the state whose changes are reported immediately rather than with the next heartbeat."""
         exit_code = self.ranks.exit_code if self.ranks is not None else None
         asked = self.directive.diagnostics_request_id if self.directive is not None else 0
         return self.local, exit_code, self.restore_failed, self.checked, self.run, self.uploading.done, asked
@@ -258,7 +255,7 @@ class Actor:
                 self.cluster.agent_exits(self.uid)
 
     def _stop_gracefully(self, mine: Ranks | None) -> None:
-        """One that is asked asks all: they stop after the same step, if all of them can."""
+        """Stop all ranks after the same step if possible, and otherwise only this pod's rank."""
         if mine is None or not mine.alive or mine is not self.ranks:
             return
         actors = [actor for actor in self.cluster.actors.values() if not actor.gone]
@@ -280,7 +277,7 @@ class Actor:
                 actor.act()
 
     def claim(self) -> bool:
-        """Slot 0: the run is ours, also before the first commit of an agent that could not write that down yet."""
+        """Claim the run in S3 if the directive requests it, and return whether this attempt owns it."""
         directive = self.directive
         if directive is None or not directive.claim:
             return False
@@ -292,7 +289,7 @@ class Actor:
         return True
 
     def _look(self, attempt: int) -> None:
-        """Slot 0: what the run holds, and whether it is ours."""
+        """Scan the run's checkpoints and owner, as slot 0 does."""
         if attempt != self.local.attempt:
             return
         if self.directive is not None and self.directive.attempt == attempt:
@@ -301,7 +298,7 @@ class Actor:
             self.run = self.cluster.store.look(attempt, self.claimed)
 
     def outdate(self) -> None:
-        """A commit was made: what was seen of the run before it is of no use for a restore."""
+        """Invalidate the last scan of the run after a commit."""
         if self.run is not None:
             self.run = replace(self.run, scanned_attempt=0)
 
@@ -319,7 +316,7 @@ class Actor:
         if wanted in self.memory:
             self.restored = wanted
         elif directive.restore.tier == Tier.PEER and wanted not in self.cluster.store.manifests:
-            keeper = self.cluster.beside(self, 1)  # waited for, like a store that is away
+            keeper = self.cluster.beside(self, 1)  # An unreachable peer is retried.
             if keeper is not None and wanted in keeper.kept:
                 self.memory.add(wanted)
                 self.restored = wanted
@@ -365,16 +362,16 @@ class Actor:
         return self.ranks is not None and any(skip.first <= step < skip.end for skip in self.ranks.left_out)
 
     def diverge(self, step: int) -> None:
-        """All ranks see it in the same step: they ask to go back to before it, and end."""
+        """Request a rollback to before the diverged step and exit the rank."""
         ranks = self.ranks
         assert ranks is not None
-        why = f"the numbers of step {step} are wrong"
+        why = f"the loss diverged at step {step}"
         ranks.rollback = Rollback(message=why, to_step=max(0, step - 2), skip=Skip(first=step - 1, end=step + 1))
         ranks.alive, ranks.exit_code = False, 1
         self.act()
 
     def completed(self, step: int) -> None:
-        """All ranks of the attempt made this step."""
+        """Record a step that all ranks completed, and schedule a snapshot if one is due."""
         ranks = self.ranks
         assert ranks is not None
         ranks.step, ranks.phase, ranks.moved_at = step, Phase.STEP, self.cluster.clock.now
@@ -400,7 +397,7 @@ class Actor:
         if persist:
             self.uploading.add(checkpoint)
 
-    # --- what happens to it
+    # --- faults
 
     def kill_rank(self) -> bool:
         if self.ranks is None or not self.ranks.alive:
@@ -410,7 +407,7 @@ class Actor:
         return True
 
     def restart_container(self) -> None:
-        """Out of memory: agent and ranks die, the memory tier stays."""
+        """Restart the container, which kills the agent and ranks but keeps the memory tier."""
         self.leftovers = 0
         self.boot()
 
@@ -424,7 +421,7 @@ class Actor:
         if self.ranks is not None:
             self.ranks.alive = False
 
-    # --- what it says
+    # --- reports
 
     def send(self) -> None:
         self.sequence += 1
@@ -466,7 +463,7 @@ class Actor:
         )
 
     def _evidence(self) -> Diagnostics | None:
-        """The stacks that the newest directive asks for."""
+        """Return stack traces if the current directive requests diagnostics."""
         directive, ranks = self.directive, self.ranks
         if (
             directive is None

@@ -1,4 +1,4 @@
-"""A story: a job of one to four pods, what befalls it, and what must hold of its end. Told by a seed."""
+"""Generation, execution and shrinking of seeded fault scenarios for jobs of one to four pods."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace
@@ -16,12 +16,12 @@ STEPS = 60
 FAULTS_AT_MOST = 7
 FAULTS_UNTIL_SECONDS = 40.0
 TIMEOUTS = {"stepSeconds": 5, "compileSeconds": 100}
-"""Seconds. Some faults keep ranks from meeting for a minute."""
+"""The compile timeout is long because some faults block the rendezvous for a minute."""
 
 
 @dataclass(frozen=True)
 class Story:
-    """What is drawn before the story begins. What each fault hits is drawn when it strikes."""
+    """A job configuration and a fault schedule. Each fault picks its target when it is injected."""
 
     seed: int
     nodes: int
@@ -33,7 +33,7 @@ class Story:
     upload_seconds: tuple[float, float] = (0.1, 0.6)
     earlier_run: bool = False
     faults: tuple[tuple[float, Fault], ...] = ()
-    """Each with its time, in seconds since the beginning."""
+    """The faults, each with its injection time in seconds."""
 
     def __str__(self) -> str:
         settings = ", ".join(f"{one.name} {getattr(self, one.name)}" for one in fields(self) if one.name != "faults")
@@ -83,22 +83,21 @@ def begin(seed: int) -> Cluster:
 
 
 def go_on(cluster: Cluster) -> None:
-    """To the end, which must be right."""
+    """Run until the job finishes. Raise Violation unless it completes or fails for a valid reason."""
     cluster.clock.run(LIMIT_SECONDS, lambda: cluster.status.state in (State.COMPLETE, State.FAILED))
     if cluster.status.state is not State.COMPLETE and not is_right_to_fail(cluster):
         raise Violation(f"ended as {cluster.status.state}: {cluster.status.reason} {cluster.status.message}")
 
 
 def is_right_to_fail(cluster: Cluster) -> bool:
-    """The same failure three times on end without progress is a crash loop, whoever's fault it was. So is a model that
-    diverges for a third time in so short a job."""
+    """Return whether enough faults were injected to justify a CrashLoop or Diverged failure."""
     if cluster.status.reason == Reason.DIVERGED:
         return len(cluster.poisoned) >= 3
     return cluster.status.reason == Reason.CRASH_LOOP and len(cluster.truth.causes) >= 3
 
 
 def what_is_wrong(cluster: Cluster) -> str | None:
-    """What the story breaks, if anything, and how it came to that."""
+    """Run a scenario and return its invariant violation with the event log, or None if it passes."""
     try:
         go_on(cluster)
     except Violation as violation:
@@ -107,11 +106,10 @@ def what_is_wrong(cluster: Cluster) -> str | None:
 
 
 def shortest(story: Story) -> Story:
-    """Of a story that goes wrong, one that does so with as little as possible: nothing more can be left out of it."""
-    while (
-        simpler := next((one for one in _simpler(story) if what_is_wrong(one.begin()) is not None), None)
-    ) is not None:
-        story = simpler
+    """Shrink a failing scenario until any further simplification makes it pass."""
+    for simpler in _simpler(story):
+        if what_is_wrong(simpler.begin()) is not None:
+            return shortest(simpler)
     return story
 
 
@@ -126,7 +124,7 @@ def _simpler(story: Story) -> Iterator[Story]:
 
 
 def told_short(seed: int) -> str | None:
-    """What is wrong with the story of this seed, if anything, as the shortest that shows it."""
+    """Run a seed and describe its minimal failing scenario, or return None if it passes."""
     if what_is_wrong(begin(seed)) is None:
         return None
     story = shortest(drawn(seed))

@@ -1,4 +1,4 @@
-"""The checkpoint store of the simulation: what S3 would hold, with the same conditional writes."""
+"""A simulated checkpoint store with the conditional writes of S3."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ class Store:
     owner: Owner | None = None
     attempts: dict[int, Attempt] = field(default_factory=dict)
     shards: dict[CheckpointId, set[int]] = field(default_factory=dict)
-    """Slots whose shard is there."""
+    """The slots that have uploaded their shard of each checkpoint."""
     manifests: set[CheckpointId] = field(default_factory=set)
 
     def look(self, attempt: int, claimed: int) -> RunState:
@@ -31,7 +31,7 @@ class Store:
         )
 
     def claim(self, mine: Owner, take_over: str) -> bool:
-        """Compare-and-set: another job's run is refused unless its owner is known to be dead, and so is a later attempt's."""
+        """Claim the run unless a later attempt owns it, or another job that is not named by `take_over`."""
         known = self.owner
         if not self.up:
             return False
@@ -48,7 +48,7 @@ class Store:
         return self.up
 
     def commit(self, checkpoint: CheckpointId, nodes: int, lineage: Sequence[Attempt]) -> bool:
-        """Records first, with If-None-Match, then the manifest when all shards are there."""
+        """Write the attempt records and then the manifest, provided that all shards are uploaded."""
         if not self.up or len(self.shards.get(checkpoint, ())) < nodes:
             return False
         for link in trace_lineage(checkpoint.attempt, lineage):
@@ -61,7 +61,7 @@ class Store:
         self.shards.pop(checkpoint, None)
 
     def hold_an_earlier_job(self, steps: Sequence[int], nodes: int) -> None:
-        """Attempt 1 of a job object that is gone wrote these."""
+        """Add checkpoints at the given steps, as if a deleted job had written them."""
         self.owner = Owner(uid="earlier", namespace="team", cluster="cluster-1", attempt=1)
         self.attempts[1] = Attempt(attempt=1)
         for step in steps:

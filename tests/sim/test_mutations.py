@@ -1,7 +1,4 @@
-"""Planner and supervisor broken in one way each: the stories that `make check` tells must find every one of them.
-
-A way of breaking them that no story notices is a hole in the stories, and is filled there.
-"""
+"""Mutation tests: the seeded scenarios must detect each bug injected into the planner or supervisor."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -29,7 +26,7 @@ from ciuic_trainer.agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from tests.sim.scenarios import begin, what_is_wrong
 
 SEEDS = 60
-"""Told until one has noticed."""
+"""At most this many seeds are tried for each mutation."""
 
 Patch = pytest.MonkeyPatch
 Choose = Callable[[JobStatus, dict[int, Report], int, bool], Selection]
@@ -234,13 +231,13 @@ NOTICED_BY: dict[Callable[[Patch], None], int] = {
     ranks_that_hang_are_left_alone: 23,
     a_pause_is_a_hang: 6,
 }
-"""With a story that has noticed it, which is told first to save time."""
+"""Maps each mutation to a seed known to detect it, which runs first to save time."""
 
 
 @pytest.mark.parametrize("broken", NOTICED_BY, ids=lambda broken: broken.__name__)
-def test_a_story_finds_it(broken: Callable[[Patch], None], monkeypatch: Patch) -> None:
+def test_mutation_is_detected(broken: Callable[[Patch], None], monkeypatch: Patch) -> None:
     broken(monkeypatch)
     stories = (NOTICED_BY[broken], *range(SEEDS))
     wrong = next((said for seed in stories if (said := what_is_wrong(begin(seed))) is not None), None)
-    assert wrong is not None, "no story noticed"
+    assert wrong is not None, "no scenario detected the mutation"
     print(wrong)

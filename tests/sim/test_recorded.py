@@ -1,4 +1,4 @@
-"""The simulated cluster goes the way of a real one: the same fault makes the operator tell the same things in the same order."""
+"""Test that the simulation produces the same events as a real cluster for the same fault."""
 
 from collections.abc import Callable
 
@@ -24,7 +24,7 @@ def node_lost(cluster: Cluster) -> None:
 
 
 def trains_on(cluster: Cluster) -> None:
-    """Its node is still away, and with it whoever could end the pod that was lost."""
+    """Wait only for training to resume, because the lost pod cannot terminate while its node is down."""
     wait_until(cluster, lambda: trains(cluster, 25, attempt=2))
 
 
@@ -39,7 +39,9 @@ def trains_on(cluster: Cluster) -> None:
         ("lost", node_lost, trains_on),
     ],
 )
-def test_the_same_is_told(name: str, happens: Callable[[Cluster], None], ends: Callable[[Cluster], None]) -> None:
+def test_simulation_matches_recorded_trace(
+    name: str, happens: Callable[[Cluster], None], ends: Callable[[Cluster], None]
+) -> None:
     cluster = begin(memory_every=2, persist_every=10, watchdog={"timeouts": TIMEOUTS})
     wait_until(cluster, lambda: trains(cluster, 25))
     happens(cluster)
@@ -48,8 +50,8 @@ def test_the_same_is_told(name: str, happens: Callable[[Cluster], None], ends: C
 
 
 @pytest.mark.parametrize("name", sorted(file.stem for file in FOLDER.glob("*.json")))
-def test_pods_may_take_as_long_here_as_they_took(name: str) -> None:
+def test_simulated_pod_delays_cover_recorded_delays(name: str) -> None:
     for life in recorded(name)["pods"].values():
         took = dict(life)
-        assert took["placed"] + took["runs"] <= START_SECONDS[1]
-        assert took.get("gone", 0.0) <= END_SECONDS[1]
+        assert took["scheduled"] + took["running"] <= START_SECONDS[1]
+        assert took.get("deleted", 0.0) <= END_SECONDS[1]

@@ -1,7 +1,4 @@
-"""Short stories told out, each of a situation that the design speaks of; the seeded ones of `test_sim` find the rest.
-
-`truth` watches here as well: a story need only say how it is to end.
-"""
+"""Handwritten recovery scenarios. The invariants are checked throughout, so tests assert only the outcome."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,7 +17,7 @@ from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Actor, Ranks
 from tests.sim.scenarios import LIMIT_SECONDS, STEPS, TIMEOUTS, go_on
 
 NEVER = 10_000
-"""More steps than any story has."""
+"""This interval is longer than any scenario."""
 
 
 def begin(nodes: int = 2, memory_every: int = 1, persist_every: int = 6, **spec: Any) -> Cluster:
@@ -30,12 +27,12 @@ def begin(nodes: int = 2, memory_every: int = 1, persist_every: int = 6, **spec:
 
 
 def slot(cluster: Cluster, number: int) -> Actor:
-    """In its newest pod."""
+    """Return the newest pod of a slot."""
     return max((a for a in cluster.actors.values() if a.slot == number), key=lambda a: a.incarnation)
 
 
 def trains(cluster: Cluster, step: int, attempt: int = 1) -> bool:
-    """Every slot has made this step in this attempt."""
+    """Return whether every slot has completed the step in the given attempt."""
     ranks = [actor.ranks for actor in cluster.actors.values() if actor.slot != SPARE]
     return len(ranks) == cluster.spec.nodes and all(
         one is not None and one.alive and one.attempt == attempt and one.step >= step for one in ranks
@@ -63,10 +60,8 @@ def wait_until(cluster: Cluster, so: Callable[[], bool]) -> None:
     assert so(), cluster.tell_story()
 
 
-def test_two_crashes_around_one_step_mix_nothing() -> None:
-    """Slot 0 copies step 16 of attempt 2, slot 1 that of attempt 3: two states of one step, and neither is whole. The agent
-    throws away what its next attempt does not come from, and the planner tells copies apart by step and attempt.
-    """
+def test_crashes_during_snapshots_do_not_mix_attempts() -> None:
+    """Slot 0 snapshots step 16 in attempt 2 and slot 1 in attempt 3. Neither snapshot may be restored."""
     cluster = begin(persist_every=NEVER)
     wait_until(cluster, lambda: trains(cluster, 5))
     kill_rank(cluster, 1)
@@ -85,8 +80,8 @@ def _crash_between_copies(cluster: Cluster, copy: CheckpointId, first: int, seco
     kill_rank(cluster, second)
 
 
-def test_a_cut_off_attempt_commits_on_and_deletes_nothing() -> None:
-    """Its pods are given up with their nodes; they reach the store and each other, and no operator."""
+def test_isolated_attempt_keeps_committing_but_deletes_nothing() -> None:
+    """The evicted pods still reach S3 and each other, but not the operator."""
     cluster = begin()
     cluster.upload_seconds = (0.1, 0.3)
     wait_until(cluster, lambda: CheckpointId(12, 1) in cluster.store.manifests)
@@ -104,8 +99,8 @@ def test_a_cut_off_attempt_commits_on_and_deletes_nothing() -> None:
     assert not [uid for uid, _ in cluster.deleted[kept:] if uid in lost]
 
 
-def test_a_pod_that_is_asked_to_go_takes_no_step_with_it() -> None:
-    """Nothing was in the store before: all ranks stop after one step, and wait for each other's shards."""
+def test_graceful_pod_deletion_loses_no_steps() -> None:
+    """S3 starts empty. All ranks stop after the same step and upload their shards."""
     cluster = begin(persist_every=NEVER)
     cluster.upload_seconds = (0.5, 1.5)
     wait_until(cluster, lambda: trains(cluster, 10))
@@ -117,9 +112,9 @@ def test_a_pod_that_is_asked_to_go_takes_no_step_with_it() -> None:
     go_on(cluster)
 
 
-@pytest.mark.parametrize("why", ["the job is suspended", "the node is about to go"])
-def test_a_pod_that_goes_while_no_rank_runs_takes_no_step_with_it(why: str) -> None:
-    """Nothing was in the store before, and no rank could write a last checkpoint."""
+@pytest.mark.parametrize("why", ["the job is suspended", "the node is terminating"])
+def test_drain_between_attempts_uploads_snapshots(why: str) -> None:
+    """S3 starts empty, and no rank is running to write a final checkpoint."""
     cluster = begin(persist_every=NEVER)
     cluster.upload_seconds, cluster.spare_nodes = (0.5, 1.5), 1
     wait_until(cluster, lambda: trains(cluster, 10))
@@ -140,28 +135,28 @@ def test_a_pod_that_goes_while_no_rank_runs_takes_no_step_with_it(why: str) -> N
 
 
 @pytest.mark.parametrize("moment", ["after-persist", "after-act"])
-@pytest.mark.parametrize("of", ["the attempt's number", "the pod's number", "the release"])
-def test_an_operator_that_dies_around_its_write_repeats_nothing(moment: str, of: str) -> None:
-    """No number twice and no second start are invariants of every story; here the write in question is really hit."""
+@pytest.mark.parametrize("of", ["the attempt's number", "the pod's number", "the rank start"])
+def test_operator_crash_around_status_write_repeats_nothing(moment: str, of: str) -> None:
+    """The operator crashes at each critical write, which random scenarios rarely hit."""
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 10))
     delete_pod(cluster, 1)
     status = {
         "the attempt's number": lambda: True,
         "the pod's number": lambda: cluster.status.attempt == 2,
-        "the release": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 3,
+        "the rank start": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 3,
     }
     wait_until(cluster, status[of])
     cluster.crash_next = moment
     wait_until(cluster, lambda: cluster.operator is None)
     assert cluster.status.attempt == 2
-    assert cluster.status.ranks_started == (of == "the release")
+    assert cluster.status.ranks_started == (of == "the rank start")
     go_on(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2]
     assert cluster.status.restarts.total == 1
 
 
-@pytest.mark.parametrize("dies", [False, True], ids=["all is well", "a rank dies"])
+@pytest.mark.parametrize("dies", [False, True], ids=["no fault", "a rank dies"])
 def test_ten_minutes_without_an_operator(dies: bool) -> None:
     """Nothing changes for a running job; what fails meanwhile is recovered within 15 s of the operator's return."""
     away_seconds, returns_within = 600, 15
@@ -180,7 +175,7 @@ def test_ten_minutes_without_an_operator(dies: bool) -> None:
     assert cluster.status.restarts.total == dies
 
 
-def test_a_pod_that_goes_before_the_first_commit_means_step_0_and_that_is_said() -> None:
+def test_pod_loss_before_first_commit_reports_restart_from_zero() -> None:
     cluster = begin(persist_every=NEVER)
     wait_until(cluster, lambda: trains(cluster, 3))
     delete_pod(cluster, 1, grace_seconds=0.0)
@@ -189,8 +184,8 @@ def test_a_pod_that_goes_before_the_first_commit_means_step_0_and_that_is_said()
     assert Reason.NO_CHECKPOINT_YET in cluster.reasons
 
 
-def test_a_lost_pod_goes_on_from_its_neighbours_memory() -> None:
-    """One pod at a time, before anything was committed; two beside each other take the copies with them."""
+def test_lost_pod_restores_from_peer_replica() -> None:
+    """Replicas cover the loss of one pod, but not of two adjacent pods."""
     cluster = begin(nodes=3, persist_every=NEVER, peers=1)
     wait_until(cluster, lambda: trains(cluster, 10))
     delete_pod(cluster, 1, grace_seconds=0.0)
@@ -202,7 +197,7 @@ def test_a_lost_pod_goes_on_from_its_neighbours_memory() -> None:
     assert first is None and second is not None and second.step >= 7 and third is None
 
 
-def test_a_store_that_was_emptied_after_a_commit_ends_the_job() -> None:
+def test_job_fails_if_committed_checkpoints_disappear() -> None:
     cluster = begin()
     wait_until(cluster, lambda: cluster.status.last_committed is not None)
     cluster.store.manifests.clear()
@@ -214,7 +209,7 @@ def test_a_store_that_was_emptied_after_a_commit_ends_the_job() -> None:
     assert starts(cluster) == [(1, None)], "never at step 0"
 
 
-def test_with_the_store_away_memory_is_enough() -> None:
+def test_job_restores_from_memory_during_s3_outage() -> None:
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 20))
     cluster.store.up = False
@@ -243,23 +238,23 @@ def test_several_faults_at_once_cost_one_restart() -> None:
     go_on(cluster)
     assert [attempt for attempt, _ in starts(cluster)] == [1, 2]
     restored = starts(cluster)[1][1]
-    assert restored is not None and restored.step == 18, "with the pod its shards of newer copies went"
+    assert restored is not None and restored.step == 18, "newer snapshots lost a shard with the pod"
 
 
-def test_a_restart_without_a_cause_of_its_own_is_found() -> None:
-    """Also after two faults that cost one restart together."""
+def test_unexplained_restart_violates_invariant() -> None:
+    """Two faults that shared one restart do not justify a later restart."""
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 10))
     kill_rank(cluster, 0)
     kill_rank(cluster, 1)
     wait_until(cluster, lambda: trains(cluster, 20, attempt=2))
-    cluster.restart_asked = "by nobody in this story"
+    cluster.restart_asked = "unrecorded request"
     with pytest.raises(Violation, match="without a cause"):
         wait_until(cluster, lambda: cluster.status.attempt == 3)
 
 
-def test_nobody_waits_for_a_pod_to_end() -> None:
-    """A lost one may take for ever, and the ranks of the others are ended in their pods."""
+def test_restart_does_not_wait_for_pod_termination() -> None:
+    """A lost pod may never terminate. The other pods restart their ranks in place."""
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 20))
     old, since = slot(cluster, 1), cluster.clock.now
@@ -277,14 +272,14 @@ def test_a_spare_takes_over_before_a_new_pod_could_run(number: int) -> None:
     wait_until(cluster, lambda: trains(cluster, 20) and cluster.status.spares == "1/1")
     delete_pod(cluster, number)
     wait_until(cluster, lambda: len(starts(cluster)) == 2)
-    assert cluster.pods["uid-tiny-spare-2"].slot == number, "nobody waited for a new pod"
+    assert cluster.pods["uid-tiny-spare-2"].slot == number, "the spare was promoted"
     wait_until(cluster, lambda: cluster.status.spares == "1/1")
     go_on(cluster)
     assert len(cluster.names) == 4, "two ranks' pods, a spare, and another"
 
 
-def test_a_spare_that_got_the_only_node_serves_there() -> None:
-    """Pods of ranks and spares wait alike, and the scheduler knows no difference."""
+def test_spare_on_the_only_free_node_is_promoted() -> None:
+    """The scheduler does not prefer pending rank pods to pending spares."""
     cluster = begin(watchdog={"spares": 2})
     wait_until(cluster, lambda: trains(cluster, 20) and len(cluster.names) == 4)
     delete_pod(cluster, 1)
@@ -305,7 +300,7 @@ def test_ranks_that_fail_twice_on_a_node_go_to_another(spare_nodes: int, too_sma
     assert len(cluster.names) == (2, 3, 4)[spare_nodes + too_small]
 
 
-def test_a_fault_before_the_release_costs_no_attempt_of_its_own() -> None:
+def test_fault_before_ranks_start_adds_no_attempt() -> None:
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 14) and cluster.status.last_committed is not None)
     kill_rank(cluster, 1)
@@ -316,7 +311,7 @@ def test_a_fault_before_the_release_costs_no_attempt_of_its_own() -> None:
     assert cluster.status.restarts.total == 1
 
 
-def test_a_fault_after_the_release_and_before_the_first_step_is_one_more_attempt() -> None:
+def test_fault_before_first_step_adds_an_attempt() -> None:
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 14))
     kill_rank(cluster, 1)
@@ -328,7 +323,7 @@ def test_a_fault_after_the_release_and_before_the_first_step_is_one_more_attempt
 
 
 def hang(cluster: Cluster, at: str) -> Ranks:
-    """The rank of slot 1 stands still; its peers wait for it in the collective."""
+    """Hang the rank of slot 1, which blocks its peers in a collective."""
     wait_until(cluster, lambda: trains(cluster, 10))
     ranks = slot(cluster, 1).ranks
     assert ranks is not None
@@ -341,11 +336,11 @@ def hang(cluster: Cluster, at: str) -> Ranks:
 @pytest.mark.parametrize(
     ("at", "limits", "rank"),
     [
-        pytest.param("train/data.py:10 fetch", 1.0, 1, id="stacks-name-the-culprit"),
-        pytest.param(COLLECTIVE, UNATTRIBUTED_TIMEOUT_FACTOR, None, id="stacks-name-nobody"),
+        pytest.param("train/data.py:10 fetch", 1.0, 1, id="suspect-rank"),
+        pytest.param(COLLECTIVE, UNATTRIBUTED_TIMEOUT_FACTOR, None, id="no-suspect-rank"),
     ],
 )
-def test_a_hang_is_ended_after_its_limit_or_three_without_a_culprit(at: str, limits: float, rank: int | None) -> None:
+def test_hang_timeout_is_longer_without_a_suspect_rank(at: str, limits: float, rank: int | None) -> None:
     cluster = begin(nodes=3, watchdog={"timeouts": TIMEOUTS})
     since = hang(cluster, at).moved_at
     wait_until(cluster, lambda: cluster.status.attempt == 2)
@@ -359,7 +354,7 @@ def test_a_hang_is_ended_after_its_limit_or_three_without_a_culprit(at: str, lim
 
 
 def cut_off(cluster: Cluster, *slots: int, from_pods: bool = True) -> list[str]:
-    """These slots reach no operator and, unless told otherwise, no other pod."""
+    """Disconnect slots from the operator and, by default, from all other pods."""
     alone = [slot(cluster, number).uid for number in slots]
     cluster.network.cut.update(alone)
     if from_pods:
@@ -376,7 +371,7 @@ def pass_seconds(cluster: Cluster, seconds: float) -> None:
     cluster.clock.run(until, lambda: False)
 
 
-def test_a_pod_that_nobody_hears_costs_one_restart_within_20_seconds() -> None:
+def test_isolated_pod_causes_one_restart_within_20_seconds() -> None:
     cluster = begin(nodes=3)
     cluster.spare_nodes = 1
     wait_until(cluster, lambda: trains(cluster, 14) and CheckpointId(12, 1) in cluster.store.manifests)
@@ -388,12 +383,12 @@ def test_a_pod_that_nobody_hears_costs_one_restart_within_20_seconds() -> None:
     assert cluster.status.last_failure is not None and cluster.status.last_failure.reason == Reason.POD_LOST
     go_on(cluster)
     assert cluster.status.restarts.total == 1
-    assert lost in cluster.unreachable, "it lived on, and harmed nothing"
+    assert lost in cluster.unreachable, "the isolated pod kept running"
     assert [one.node for one in cluster.status.excluded_nodes] == ["node1"] and cluster.moves == 1
 
 
 @pytest.mark.parametrize("slots", [(1,), (0, 1, 2)], ids=["one pod", "all pods"])
-def test_a_cut_between_pods_and_operator_alone_changes_nothing(slots: tuple[int, ...]) -> None:
+def test_losing_only_the_operator_connection_causes_no_restart(slots: tuple[int, ...]) -> None:
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 3))
     cut = cut_off(cluster, *slots, from_pods=False)
@@ -403,8 +398,8 @@ def test_a_cut_between_pods_and_operator_alone_changes_nothing(slots: tuple[int,
     assert cluster.status.restarts.total == 0
 
 
-def test_a_pod_that_the_operator_never_hears_again_is_made_anew_when_ranks_have_to_start() -> None:
-    """Its neighbours hear it, so that it is not lost, and nobody can tell it of the next attempt."""
+def test_disconnected_pod_is_replaced_at_next_restart() -> None:
+    """The pod is not lost, because its peers reach it, but it cannot receive the next directive."""
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 3))
     (deaf,) = cut_off(cluster, 1, from_pods=False)
@@ -417,7 +412,7 @@ def test_a_pod_that_the_operator_never_hears_again_is_made_anew_when_ranks_have_
     go_on(cluster)
 
 
-def test_a_pod_that_is_not_heard_keeps_the_only_copies() -> None:
+def test_disconnected_pod_with_the_only_snapshots_is_kept() -> None:
     cluster = begin(nodes=3, persist_every=NEVER)
     wait_until(cluster, lambda: trains(cluster, 10))
     (deaf,) = cut_off(cluster, 1, from_pods=False)
@@ -430,8 +425,8 @@ def test_a_pod_that_is_not_heard_keeps_the_only_copies() -> None:
     assert restored is not None and restored.step >= 10 and deaf in cluster.pods
 
 
-def test_pods_that_are_heard_again_one_after_the_other_all_stay() -> None:
-    """Nobody reached the operator for longer than it waits for a pod, and a rank died meanwhile."""
+def test_pods_that_reconnect_gradually_are_kept() -> None:
+    """A rank fails while all agents are disconnected for longer than the timeout."""
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 10) and bool(cluster.store.manifests))
     cut_off(cluster, 0, 1, 2, from_pods=False)
@@ -445,7 +440,7 @@ def test_pods_that_are_heard_again_one_after_the_other_all_stay() -> None:
     assert set(cluster.pods) == pods and cluster.status.restarts.total == 1
 
 
-def test_a_job_ends_without_the_word_of_a_pod_that_is_not_heard() -> None:
+def test_job_completes_despite_a_disconnected_pod() -> None:
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 3))
     cut_off(cluster, 1, from_pods=False)
@@ -453,8 +448,8 @@ def test_a_job_ends_without_the_word_of_a_pod_that_is_not_heard() -> None:
     assert cluster.status.restarts.total == 0 and CheckpointId(STEPS, 1) in cluster.store.manifests
 
 
-def test_a_lost_node_is_left_at_once_also_when_all_others_have_been_lost_before() -> None:
-    """They are back, and Kubernetes calls the one that has just gone ready for a while."""
+def test_lost_node_is_excluded_even_if_all_others_were_lost_before() -> None:
+    """The other nodes have recovered, and Kubernetes still reports the newly lost node as ready."""
     cluster = begin(nodes=2)
     cluster.spare_nodes = 1
     for attempt in (2, 3):
@@ -470,7 +465,7 @@ def test_a_lost_node_is_left_at_once_also_when_all_others_have_been_lost_before(
         assert cluster.clock.now - since < 10
 
 
-def test_most_pods_at_once_are_no_fault_of_theirs() -> None:
+def test_losing_contact_with_most_pods_causes_no_restart() -> None:
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 3))
     cut_off(cluster, 1, 2)
@@ -482,8 +477,8 @@ def test_most_pods_at_once_are_no_fault_of_theirs() -> None:
     assert cluster.status.restarts.total == 0
 
 
-def test_a_fresh_operator_listens_before_it_calls_a_pod_lost() -> None:
-    """Also of a pod that it has never heard: its neighbours remember where it was."""
+def test_new_operator_waits_before_declaring_a_pod_lost() -> None:
+    """Peer reports reveal the loss even though the pod never connected to this operator."""
     cluster = begin(nodes=3)
     wait_until(cluster, lambda: trains(cluster, 3))
     cluster.stop_operator()
@@ -498,8 +493,8 @@ def test_a_fresh_operator_listens_before_it_calls_a_pod_lost() -> None:
     assert cluster.status.restarts.total == 1
 
 
-def test_a_model_that_diverged_goes_on_before_that_and_never_meets_those_samples_again() -> None:
-    """Nor after another failure, from the checkpoint that was made before they were known."""
+def test_rollback_skips_bad_samples_permanently() -> None:
+    """The samples stay skipped after a second restore from a checkpoint that predates the rollback."""
     cluster = begin(persist_every=NEVER)
     cluster.poisoned.add(20)
     cluster.hurt(Reason.ROLLED_BACK)
@@ -512,8 +507,8 @@ def test_a_model_that_diverged_goes_on_before_that_and_never_meets_those_samples
     assert cluster.status.rollbacks == 1 and cluster.status.last_failure is not None
 
 
-def test_a_whole_network_that_comes_back_costs_nothing() -> None:
-    """The operator hears the pods again one after the other, and the first of them have not had an answer from the rest."""
+def test_recovery_from_a_full_network_outage_causes_no_restart() -> None:
+    """Agents reconnect one by one, and the first ones still report their peers as unreachable."""
     cluster = begin(nodes=4)
     wait_until(cluster, lambda: trains(cluster, 3))
     cut_off(cluster, 0, 1, 2, 3)
@@ -526,8 +521,8 @@ def test_a_whole_network_that_comes_back_costs_nothing() -> None:
     assert cluster.status.restarts.total == 0
 
 
-@pytest.mark.parametrize("dies", [False, True], ids=["all is well", "a pod is deleted"])
-def test_a_watch_that_stands_still(dies: bool) -> None:
+@pytest.mark.parametrize("dies", [False, True], ids=["no fault", "a pod is deleted"])
+def test_job_completes_despite_stalled_watch(dies: bool) -> None:
     """The operator learns from agents and from answers to its own calls what the watch does not show."""
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 10))
@@ -538,7 +533,7 @@ def test_a_watch_that_stands_still(dies: bool) -> None:
     assert cluster.status.restarts.total == dies
 
 
-def test_an_image_that_is_gone_is_waited_for() -> None:
+def test_replacement_pod_waits_for_missing_image() -> None:
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 10))
     cluster.image_gone = True
@@ -551,8 +546,8 @@ def test_an_image_that_is_gone_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("seconds", [-3600.0, 3600.0])
-def test_a_clock_that_jumps(seconds: float) -> None:
-    """There and back, with a failure each time."""
+def test_recovery_survives_clock_jumps(seconds: float) -> None:
+    """The clock jumps and then returns, and a rank fails after each change."""
     cluster = begin()
     wait_until(cluster, lambda: trains(cluster, 10))
     cluster.clock_off_seconds = seconds

@@ -1,9 +1,4 @@
-"""Hundreds of seeded stories around the real planner and the real supervisor, and 20,000 in `make soak`.
-
-The invariants stand in `truth`: numbers only grow, no pod is made twice, each restart has a fault of its own, nothing
-that was committed is lost to step 0, what is restored is whole, one attempt's and on the lineage, one attempt runs,
-the job ends.
-"""
+"""Check the invariants in seeded scenarios: 500 by default and 20,000 in `make soak`."""
 
 import os
 
@@ -22,37 +17,37 @@ def end_well(seeds: range) -> None:
 
 
 @pytest.mark.parametrize("block", range(10))
-def test_stories(block: int) -> None:
+def test_seeded_scenarios(block: int) -> None:
     end_well(range(block, SEEDS, 10))
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("thousand", range(20))
-def test_many_stories(thousand: int) -> None:
+def test_many_seeded_scenarios(thousand: int) -> None:
     end_well(range(1000 * thousand, 1000 * (thousand + 1)))
 
 
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(3596, id="a pod is reached again as it is given up, and its first words get lost"),
-        pytest.param(14859, id="a rank is killed while nobody hears another pod"),
-        pytest.param(15134, id="a spare takes its shard from a neighbour before it knows its slot"),
+        pytest.param(3596, id="pod reconnects during eviction and its first reports are lost"),
+        pytest.param(14859, id="rank is killed while another pod is disconnected"),
+        pytest.param(15134, id="spare restores from a peer before it knows its slot"),
     ],
 )
-def test_what_was_rare(seed: int) -> None:
+def test_regression_seed(seed: int) -> None:
     assert what_is_wrong(begin(seed)) is None
 
 
-def test_a_story_is_told_the_same_way_twice() -> None:
+def test_scenario_is_deterministic() -> None:
     first, second = begin(7), begin(7)
     assert what_is_wrong(first) is what_is_wrong(second) is None
     assert first.story == second.story
 
 
-def test_a_story_that_goes_wrong_is_told_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here every silence is taken for a fault, and one thing that causes silence is enough."""
+def test_failing_scenario_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a planner that treats any disconnect as a failure, a single fault reproduces the violation."""
     silence_is_a_fault(monkeypatch)
     seed = next(seed for seed in range(60) if len(drawn(seed).faults) > 3 and what_is_wrong(begin(seed)) is not None)
     short = shortest(drawn(seed))

@@ -1,6 +1,6 @@
-"""Uploads, commits and deletions of one pod of the simulation, in the order in which `uploads` of the agent does them.
+"""Simulated uploads, commits and retention, in the same order as in the real agent.
 
-What is to be uploaded is noted in the memory tier and survives the agent; which manifests are due does not.
+Pending uploads survive an agent restart, but pending commits do not.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ AGAIN_SECONDS = 0.8
 
 
 def within(checkpoint: CheckpointId, limits: dict[int, int | None]) -> bool:
-    """On the lineage whose fork steps these are."""
+    """Return whether a checkpoint is on the lineage described by the given fork steps."""
     limit = limits.get(checkpoint.attempt, -1)
     return limit is None or checkpoint.step <= limit
 
@@ -31,11 +31,11 @@ class Uploading:
     actor: Actor
     pending: set[CheckpointId] = field(default_factory=set)
     saved: set[CheckpointId] = field(default_factory=set)
-    """For S3, be they there or not. Asked for once more, which changes nothing."""
+    """The snapshots ever marked for upload. Repeated requests for them are ignored."""
     uncommitted: set[CheckpointId] = field(default_factory=set)
     committed: CheckpointId | None = None
     attempt: int = 0
-    """Its lineage counts."""
+    """The attempt whose lineage determines which uploads are valid."""
     lineage: Sequence[Attempt] = ()
     keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -1e9
@@ -50,22 +50,22 @@ class Uploading:
         return bool(self.actor.memory) and max(self.actor.memory) not in self.saved
 
     def reboot(self) -> None:
-        """The agent is a new process."""
+        """Discard the state that does not survive an agent restart."""
         self.pending &= self.actor.memory
         self.uncommitted, self.committed, self.attempt, self.lineage = set(), None, 0, ()
         self.confirmed_at = -1e9
 
     def resume(self, directive: Directive, local_attempt: int) -> None:
-        """What an earlier life left goes on before the next attempt does."""
+        """Resume the uploads that were pending before the agent restarted."""
         tip = directive.attempt if directive.attempt == local_attempt else directive.parent
         if self.attempt or tip is None:
             return
         self._order(tip, directive)
-        for checkpoint in sorted(self.pending):  # each draws its time
+        for checkpoint in sorted(self.pending):  # Sorted, because each upload draws a random duration.
             self._soon(checkpoint)
 
     def release(self, directive: Directive, now: float) -> None:
-        """An attempt was released: what is not on its lineage is given up."""
+        """Switch to a newly started attempt and drop uploads that are not on its lineage."""
         if self.attempt != directive.attempt:
             self.committed = None
             self.confirmed_at = now
@@ -80,7 +80,7 @@ class Uploading:
             checkpoint for checkpoint in self.saved & self.actor.memory - self.pending if within(checkpoint, limits)
         ]
         if self.actor.slot == 0 and uploaded and max(uploaded) not in self.uncommitted:
-            # Whether it got its manifest an agent that was restarted does not know.
+            # A restarted agent does not know whether the manifest was written.
             self.uncommitted.add(newest := max(uploaded))
             self.actor.later(AGAIN_SECONDS, lambda: self._commit(newest))
 
@@ -89,7 +89,7 @@ class Uploading:
             self.confirmed_at, self.keep = now, directive.keep
 
     def save(self, checkpoint: CheckpointId) -> None:
-        """Of copies that were made for restarts alone."""
+        """Mark an existing snapshot for upload."""
         wanted = checkpoint in self.actor.memory and within(checkpoint, find_fork_steps(self.attempt, self.lineage))
         if wanted and checkpoint not in self.saved:
             self.add(checkpoint)
@@ -116,7 +116,7 @@ class Uploading:
             self._commit(checkpoint)
 
     def _commit(self, checkpoint: CheckpointId) -> None:
-        """Needs no operator."""
+        """Commit a checkpoint, retrying until it succeeds. This does not need the operator."""
         if checkpoint not in self.uncommitted:
             return
         cluster = self.actor.cluster
@@ -129,7 +129,7 @@ class Uploading:
             self.actor.later(AGAIN_SECONDS, lambda: self._commit(checkpoint))
 
     def _retain(self) -> None:
-        """Needs an operator that confirmed the attempt a moment ago, and a run that is still this attempt's."""
+        """Delete expired checkpoints if this attempt owns the run and the operator recently confirmed it."""
         cluster = self.actor.cluster
         owner = cluster.store.owner
         if cluster.clock.now - self.confirmed_at >= DELETION_CONFIRMATION_SECONDS:

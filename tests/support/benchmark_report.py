@@ -1,4 +1,4 @@
-"""docs/benchmarks.md, whose parts are made by tools of their own, and what each of them says of where it was made."""
+"""Helpers that update docs/benchmarks.md and describe the environment of a measurement."""
 
 import os
 import platform
@@ -15,7 +15,7 @@ RESAMPLED = 10_000
 
 
 def write(text: str) -> None:
-    """Parts with a heading that the file has already take their place there; others come behind it."""
+    """Write Markdown sections to the page, replacing those with the same heading and appending the rest."""
     FILE.write_text(merged(FILE.read_text(), text))
 
 
@@ -25,13 +25,13 @@ def merged(before: str, text: str) -> str:
 
 
 def _parts(text: str) -> dict[str, str]:
-    """By heading. What stands before the first one has none."""
+    """Split Markdown into sections by heading. The introduction has an empty key."""
     parts = re.split(r"^(?=## )", text, flags=re.MULTILINE)
     return {part.partition("\n")[0] if part.startswith("## ") else "": part for part in parts if part.strip()}
 
 
 def interval(values: list[float], others: list[float]) -> tuple[float, float, float]:
-    """Of the ratio of their means, with the bounds within which it lies at 95 %: rounds are drawn again, with both in each."""
+    """Return the ratio of two means and the bounds of its 95% confidence interval, using a paired bootstrap."""
     rounds = list(zip(values, others, strict=True))
     dice = random.Random(0)
     ratios = []
@@ -53,7 +53,7 @@ def commit() -> str:
 
 
 def code() -> str:
-    """Digests of operator and trainer at this commit: they stay as they are when it changes something else."""
+    """Return the Git tree hashes of the operator and trainer, which change only with product code."""
     return " ".join(_git("rev-parse", "HEAD:operator", "HEAD:trainer_image").split())
 
 

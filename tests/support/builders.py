@@ -1,4 +1,4 @@
-"""Worlds for planner tests: a job of two nodes in any situation, in a few words."""
+"""Builders for planner inputs. The default is a job with two nodes."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -105,7 +105,7 @@ def ended(slot: int, exit_code: int, attempt: int = 1, step: int = 17, **fields:
 
 
 def agent_config(**fields: Any) -> AgentConfig:
-    """Of a job of one pod with one rank."""
+    """Return the agent configuration for a job with one pod and one rank."""
     base: dict[str, Any] = {
         "namespace": "team",
         "job": "tiny",
@@ -122,7 +122,7 @@ def agent_config(**fields: Any) -> AgentConfig:
 
 
 def world(of: Job, pods: tuple[Pod, ...] = (), reports: dict[int, Report] | None = None, **fields: Any) -> World:
-    """`reports` by slot, for the newest pod of each."""
+    """Build a World. `reports` maps each slot to the report of its newest pod."""
     newest = {p.slot: p for p in sorted(pods, key=lambda p: p.incarnation) if not p.deleting}
     agents = {
         newest[slot].uid: Agent(pod_uid=newest[slot].uid, report=r, connected=True, heartbeat_age_seconds=0.1)
@@ -148,7 +148,7 @@ def status(state: State = State.RUNNING, attempt: int = 1, ranks_started: bool =
 
 
 def restarting(attempt: int = 2, parent: int = 1, **fields: Any) -> JobStatus:
-    """Attempt 1 ran from step 0 and failed; attempt 2 is numbered and not released."""
+    """Return the status of a job whose first attempt failed and whose second has not started its ranks."""
     base: dict[str, Any] = {"parent": parent, "lineage": (LineageLink(attempt=parent),), "reason": "RankKilled"}
     return status(State.RESTARTING, attempt, ranks_started=False, **(base | fields))
 

@@ -1,4 +1,4 @@
-"""The two DeepSpeed configurations that the articles print, to the letter. Used by tests of the API and of the trainer."""
+"""Verbatim copies of the two DeepSpeed configurations in the Ciuic articles."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""Bodies of jobs and pods as the API server holds them, for component tests."""
+"""Builders for job and pod objects as the API server returns them."""
 
 import base64
 import json

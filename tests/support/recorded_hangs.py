@@ -1,4 +1,4 @@
-"""Hangs as agents told of them: written by `component/agent/test_hangs.py`, read by `unit/operator/test_culprit.py`."""
+"""Diagnostics recorded from real hangs, used to test hang attribution."""
 
 import msgspec
 

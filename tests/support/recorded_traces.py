@@ -1,7 +1,6 @@
-"""What happened to real jobs, fault by fault: the reasons of the operator's events in their order, and the life of each pod.
+"""Event sequences and pod state transitions recorded from real jobs.
 
-`e2e/test_training.py` compares each job with its record, and `sim/test_recorded.py` the simulated cluster with the same one.
-`GOLDEN=write` records anew.
+End-to-end tests and the simulation are compared with the same traces. Set `GOLDEN=write` to record them again.
 """
 
 import json
@@ -14,30 +13,30 @@ from tests.support import ROOT
 
 FOLDER = ROOT / "tests/sim/recorded"
 AT_ANY_TIME = "Diagnostics for the failure"
-"""Told when the store has it."""
+"""This event follows an asynchronous upload, so its position in the trace varies."""
 
 Lives = dict[str, list[tuple[str, float]]]
-"""By slot and number of a pod: made, placed, runs, ending, gone, each with the second in which it was told."""
+"""Maps "slot-incarnation" to the pod's states, each with the time in seconds at which it was observed."""
 
 
 def must_be(name: str, events: Iterable[tuple[str, str]], lives: Lives) -> None:
-    """`events`: reason and message of each. How long something took is recorded and not compared."""
+    """Assert that events and pod states match a recorded trace. Durations are recorded but not compared."""
     told = [str(reason) for reason, message in events if not message.startswith(AT_ANY_TIME)]
     if os.environ.get("GOLDEN") == "write":
         took = {
             pod: [(state, round(at - before, 2)) for (_, before), (state, at) in pairwise(life)]
             for pod, life in lives.items()
         }
-        text = json.dumps({"told": told, "pods": took}, indent=1)
+        text = json.dumps({"events": told, "pods": took}, indent=1)
         (FOLDER / f"{name}.json").write_text(text + "\n")
     known = recorded(name)
-    assert told == known["told"]
+    assert told == known["events"]
     assert {pod: [state for state, _ in life[1:]] for pod, life in lives.items()} == {
         pod: [state for state, _ in life] for pod, life in known["pods"].items()
     }
 
 
 def recorded(name: str) -> dict[str, Any]:
-    """`told`, and in `pods` the seconds from one state to the next."""
+    """Load a trace, which has the event reasons and the seconds between each pod's states."""
     found: dict[str, Any] = json.loads((FOLDER / f"{name}.json").read_text())
     return found

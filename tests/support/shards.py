@@ -1,4 +1,4 @@
-"""Shards of a small made-up model as ranks of any world size would write them, for tests of what reads them. No torch."""
+"""Checkpoint shards of a small synthetic model for any world size, built without PyTorch."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,7 +22,7 @@ PADDING = 777.0
 
 
 def whole(kind: str, name: str, shape: tuple[int, ...]) -> Array:
-    """A parameter or one of its moments; no value is there twice."""
+    """Return an unpartitioned parameter or optimizer moment whose values are all distinct."""
     begin = 1000 * PARTITIONED.index(kind) + 100 * list(SHAPES).index(name)
     return (np.arange(np.prod(shape), dtype=np.float32) + begin).reshape(shape)
 

@@ -1,6 +1,6 @@
-"""`make soak` goes on where it was broken off, as long as the product's code is the same. A plugin of pytest: `-p tests.support.soak_plugin`.
+"""A pytest plugin that resumes an interrupted `make soak`.
 
-What has passed is left out, until a run came to its end without a failure.
+Tests that passed are skipped until a run succeeds or the product code changes.
 """
 
 from collections.abc import Iterator

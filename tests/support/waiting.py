@@ -1,4 +1,4 @@
-"""Waiting for conditions, for tests: as short as the condition allows, with a limit and a word about what never came."""
+"""Helpers that poll a condition with a timeout."""
 
 import asyncio
 import time
@@ -8,11 +8,11 @@ from typing import TypeVar
 T = TypeVar("T")
 PAUSE_SECONDS = 0.02
 GUARD_SECONDS = 600.0
-"""For what never comes. A machine may be many times slower than the one at hand."""
+"""The default timeout is generous so that tests also pass on slow machines."""
 
 
 def until(condition: Callable[[], object]) -> None:
-    """For tests that have no loop."""
+    """Block until the condition is true."""
     deadline = time.monotonic() + GUARD_SECONDS
     while not condition():
         assert time.monotonic() < deadline, f"not within {GUARD_SECONDS} s"
@@ -22,7 +22,7 @@ def until(condition: Callable[[], object]) -> None:
 async def eventually(
     what: str, condition: Callable[[], T], seconds: float = GUARD_SECONDS, pause: float = PAUSE_SECONDS
 ) -> T:
-    """The condition's first true value."""
+    """Poll a condition and return its first truthy value."""
     deadline = time.monotonic() + seconds
     while True:
         found = condition()

@@ -1,4 +1,4 @@
-"""What a script of one's own tells with `ciuic_trainer.progress`, as the agent reads it."""
+"""Test how the agent reads the progress that a custom script reports."""
 
 import math
 import time
@@ -32,7 +32,7 @@ def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_the_agent_sees_step_loss_and_phase(record: Path) -> None:
     reader = ProgressReader(record)
-    assert reader.read() is None, "nothing is known of a script that tells nothing"
+    assert reader.read() is None, "the script has not reported yet"
     progress.restored(40)
     seen = reader.read()
     assert seen is not None and (seen.attempt, seen.step, seen.phase) == (3, 40, Phase.COMPILE)
@@ -44,8 +44,8 @@ def test_the_agent_sees_step_loss_and_phase(record: Path) -> None:
     assert seen is not None and seen.phase is Phase.STEP
 
 
-def test_a_loss_that_is_no_number_is_told_as_such(record: Path) -> None:
-    """Else the last good one would stand in the status."""
+def test_non_finite_loss_is_reported(record: Path) -> None:
+    """The status must not keep showing the last finite loss."""
     progress.step(1, loss=math.nan)
     seen = ProgressReader(record).read()
     assert seen is not None
@@ -54,8 +54,8 @@ def test_a_loss_that_is_no_number_is_told_as_such(record: Path) -> None:
     assert heard.metrics is not None and (heard.metrics.loss, heard.metrics.eval_loss) == ("nan", "-inf")
 
 
-def test_a_script_that_tells_no_step_never_stands_still(record: Path) -> None:
-    """It may only have its state kept, which tells when it copies."""
+def test_script_without_step_reports_is_not_stalled(record: Path) -> None:
+    """A script that uses only the checkpoint API reports phases but no steps."""
 
     def told() -> tuple[str, bool, bool]:
         (rank,) = read_rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
@@ -69,14 +69,12 @@ def test_a_script_that_tells_no_step_never_stands_still(record: Path) -> None:
     assert told() == ("step", True, False)
 
 
-def test_a_script_that_was_not_forked_can_be_looked_into(
-    record: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unforked_script_supports_diagnostics(record: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer, allowed = tmp_path / "collectives", []
     monkeypatch.setenv(flight_recorder.ENV, str(answer))
     monkeypatch.setattr(ptrace, "allow_tracing", lambda: allowed.append(True))
     progress.step(1)
-    assert allowed, "to whoever reads its stacks"
+    assert allowed, "stack dumps require ptrace permission"
 
     def has_answered() -> bool:
         if not answer.exists():
@@ -89,7 +87,7 @@ def test_a_script_that_was_not_forked_can_be_looked_into(
 
 
 @pytest.mark.parametrize("completed", [-5, 2**63])
-def test_what_is_no_number_of_steps_is_refused(record: Path, completed: int) -> None:
+def test_invalid_step_count_is_rejected(record: Path, completed: int) -> None:
     with pytest.raises(ValueError, match=f"received {completed}; pass the number of completed steps"):
         progress.step(completed)
 

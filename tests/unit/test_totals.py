@@ -1,4 +1,4 @@
-"""The last line of `make test`."""
+"""Test the summary line and the suite selection of `make test`."""
 
 import re
 from pathlib import Path
@@ -15,13 +15,13 @@ def test_runs_are_added() -> None:
     )
 
 
-def test_a_run_that_was_cut_short_is_no_success(tmp_path: Path) -> None:
+def test_missing_results_count_as_failure(tmp_path: Path) -> None:
     (tmp_path / "light.xml").write_text(RESULTS.format(3, 0, 0, 0))
     assert main([tmp_path / "light.xml"]) == 0
     assert main([tmp_path / "light.xml", tmp_path / "heavy.xml"]) == 1
 
 
-def test_every_test_is_in_one_of_the_two_runs() -> None:
+def test_every_test_belongs_to_exactly_one_suite() -> None:
     named = re.findall(r"(?<= )tests/[a-z0-9/]+", (ROOT / "tools/test").read_text())
     files = list((ROOT / "tests").rglob("test_*.py"))
     assert len(named) == len(set(named))

@@ -1,4 +1,4 @@
-"""The checkpoints in the local cluster's S3, read, altered and deleted by tests and by `make failures`."""
+"""A client that reads, corrupts and deletes checkpoints on the local cluster's S3 server."""
 
 import boto3
 
@@ -19,7 +19,7 @@ class S3:
         return self._below(f"e2e/{run}/")
 
     def clear(self) -> None:
-        """Checkpoints of all runs of these tests."""
+        """Delete the checkpoints of all end-to-end tests."""
         self.delete(*self._below("e2e/"))
 
     def _below(self, prefix: str) -> list[str]:
@@ -27,7 +27,7 @@ class S3:
         return [entry["Key"] for page in pages for entry in page.get("Contents", ())]
 
     def manifests(self, run: str) -> list[tuple[int, int]]:
-        """(step, attempt) of the manifests, oldest first."""
+        """Return (step, attempt) for each committed checkpoint, oldest first."""
         names = [key.rsplit("/", 1)[1].removesuffix(".json") for key in self.keys(run) if "/manifests/" in key]
         return sorted((int(name.split(".a")[0]), int(name.split(".a")[1])) for name in names)
 
@@ -38,7 +38,7 @@ class S3:
         self.client.put_object(Bucket=jobs.S3_BUCKET, Key=key, Body=data)
 
     def alter_shard(self, run: str, checkpoint: tuple[int, int], rank: int) -> None:
-        """One byte of it."""
+        """Flip one byte in a rank's checkpoint shard."""
         folder = f"/steps/{checkpoint[0]}.a{checkpoint[1]}/"
         shard = next(key for key in self.keys(run) if folder in key and f"rank-{rank:05d}" in key)
         data = bytearray(self.read(shard))

@@ -1,5 +1,4 @@
-"""What a run of the e2e tests that was broken off left in the cluster: its jobs would train beside this run's. conftest.py
-takes it away before the chart is installed."""
+"""Creation of test namespaces and cleanup after interrupted test runs."""
 
 import json
 import uuid
@@ -12,7 +11,7 @@ LABEL = "ciuic.io/made-by=e2e"
 def make_namespace(kubectl: Command, name: str) -> None:
     kubectl("create", "namespace", name)
     kubectl("label", "namespace", name, LABEL)
-    kubectl("wait", "--for=create", "serviceaccount/default", "-n", name, "--timeout=600s")  # without it no pod is made
+    kubectl("wait", "--for=create", "serviceaccount/default", "-n", name, "--timeout=600s")  # Pod creation needs it.
 
 
 def fresh_namespace(kubectl: Command) -> str:
@@ -22,7 +21,7 @@ def fresh_namespace(kubectl: Command) -> str:
 
 
 def sweep(kubectl: Command, helm: Command, release_namespace: str) -> None:
-    """Releases with all that was set by hand on their objects, then namespaces, jobs first: their pods go with them."""
+    """Delete the Helm releases, jobs and namespaces left by earlier test runs."""
     found = json.loads(kubectl("get", "namespaces", "-l", LABEL, "-o", "json").stdout)["items"]
     made = [namespace["metadata"]["name"] for namespace in found]
     for release in json.loads(helm("list", "--all-namespaces", "-o", "json").stdout):

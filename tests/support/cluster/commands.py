@@ -1,4 +1,4 @@
-"""Command lines that tests run: the type of the fixtures for kubectl, helm and `kubectl deepseek`, and `deploy/localcluster`."""
+"""Wrappers for the command-line tools that tests run."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ class Command(Protocol):
 
 
 def localcluster(*arguments: str, cache: Path | None = None, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """`cache`: the cache folder of another cluster than this machine's."""
+    """Run `deploy/localcluster`. `cache` overrides its cache directory."""
     command = [sys.executable, str(ROOT / "deploy/localcluster"), *arguments]
     environment = os.environ | ({} if cache is None else {"DEEPSEEKJOB_CACHE": str(cache)})
     result = subprocess.run(command, capture_output=True, text=True, env=environment)

@@ -1,4 +1,4 @@
-"""What befalls a cluster under its jobs: it begins with the block and is over with it. Used by the e2e tests."""
+"""Context managers that inject faults into the local cluster."""
 
 import os
 import re
@@ -15,12 +15,12 @@ LAYOUT = Layout.from_environment()
 HUB_PORT = "8443"
 SLICE_SECONDS = 0.05
 SENT_MILLISECONDS = 10_000
-"""Longer ago than on a connection that is used again and again."""
+"""A connection that has sent nothing for this long is assumed to be a watch."""
 
 
 @contextmanager
 def frozen(component: str) -> Iterator[None]:
-    """It keeps its connections and answers nothing, as when it is overloaded."""
+    """Freeze a cluster component so that it keeps its connections open but does not respond."""
     pid = pid_of(component)
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -31,7 +31,7 @@ def frozen(component: str) -> Iterator[None]:
 
 @contextmanager
 def slow(component: str) -> Iterator[None]:
-    """It works for a twentieth of the time."""
+    """Throttle a cluster component so that it runs 5% of the time."""
     pid, over = pid_of(component), threading.Event()
 
     def pause() -> None:
@@ -51,13 +51,13 @@ def slow(component: str) -> Iterator[None]:
 
 def pid_of(component: str) -> int:
     record = processes.read(LAYOUT.records / f"{component}.json")
-    assert record is not None, f"{component} does not run"
+    assert record is not None, f"{component} is not running"
     return record.pid
 
 
 @contextmanager
 def dropped(*packets: str, chain: str = "FORWARD") -> Iterator[None]:
-    """By the host that forwards them, or (`OUTPUT`) sends them; `packets` as iptables has it."""
+    """Drop the packets that match the iptables arguments in `packets`."""
     subprocess.run(["iptables", "--wait", "-I", chain, *packets, "-j", "DROP"], check=True)
     try:
         yield
@@ -71,8 +71,7 @@ def operator_pid() -> int:
 
 
 def silent_watches() -> AbstractContextManager[None]:
-    """The operator's stay open, and nothing comes out of them. They are those of its connections to the API server over which it
-    has sent nothing for long."""
+    """Block events on the operator's watch connections without closing them."""
     command = (
         f"nsenter --target={operator_pid()} --net ss --tcp --numeric --info --no-header state established dport = :443"
     )
@@ -84,24 +83,24 @@ def silent_watches() -> AbstractContextManager[None]:
 
 
 def cut_off(pod_ip: str) -> AbstractContextManager[None]:
-    """The pod from the operator."""
+    """Block traffic from a pod to the operator."""
     return dropped("-s", pod_ip, "-p", "tcp", "--dport", HUB_PORT)
 
 
 @contextmanager
 def apart(one_ip: str, other_ip: str, *packets: str) -> Iterator[None]:
-    """Two pods from each other; `packets` as iptables has them, or all."""
+    """Block traffic between two pods, optionally only packets that match the given iptables arguments."""
     with dropped("-s", one_ip, "-d", other_ip, *packets), dropped("-s", other_ip, "-d", one_ip, *packets):
         yield
 
 
 def not_of_ports(ports: Iterable[int]) -> tuple[str, ...]:
-    """Packets to and from any other."""
+    """Return iptables arguments that match all TCP ports except the given ones."""
     return ("-p", "tcp", "-m", "multiport", "!", "--ports", ",".join(map(str, ports)))
 
 
 def ports_of(pid: int) -> list[int]:
-    """On which a process in a pod listens."""
+    """Return the TCP ports on which a process in a pod listens."""
     command = f"nsenter --target={pid} --net ss --listening --tcp --numeric --processes --no-header".split()
     lines = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
     return [int(line.split()[3].rpartition(":")[2]) for line in lines if f"pid={pid}," in line]
@@ -109,7 +108,7 @@ def ports_of(pid: int) -> list[int]:
 
 @contextmanager
 def tagged(image: str, name: str) -> Iterator[str]:
-    """Another name of an image on the node, which no registry has."""
+    """Temporarily give an image an additional tag that exists only on the node."""
     images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(image), builds.qualify_name(name))
     try:
         yield name
@@ -119,7 +118,7 @@ def tagged(image: str, name: str) -> Iterator[str]:
 
 @contextmanager
 def image_gone(name: str) -> Iterator[None]:
-    """From the node. What runs from it runs on."""
+    """Temporarily remove an image tag from the node. Running containers are not affected."""
     kept = f"{builds.qualify_name(name)}-kept"
     images.ctr(LAYOUT, "images", "tag", "--force", builds.qualify_name(name), kept)
     images.ctr(LAYOUT, "images", "rm", builds.qualify_name(name))

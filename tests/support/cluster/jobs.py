@@ -1,4 +1,4 @@
-"""One DeepSeekJob on the real cluster, as a test sees it: apply, wait, look, break. Used by the e2e tests."""
+"""Helpers that define, inspect and disrupt a DeepSeekJob on a real cluster."""
 
 import json
 import os
@@ -28,7 +28,7 @@ SECRET = {
     "stringData": {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": S3_SECRET},
 }
 STEPS = 40
-"""Enough for the tiny model to learn, and to be interrupted."""
+"""This many steps let the tiny model learn and leave time to interrupt it."""
 COUNTING = WORKLOADS / "counting.py"
 RANK = WORKLOADS / "rank.py"
 SCRIPTS = {
@@ -40,7 +40,7 @@ SCRIPTS = {
 
 
 def kubeconfig() -> Path:
-    """KUBECONFIG, else the local cluster's."""
+    """Return the path in KUBECONFIG, or the local cluster's kubeconfig if it is unset."""
     return Path(os.environ.get("KUBECONFIG") or CACHE / "run" / "admin.conf")
 
 
@@ -49,38 +49,38 @@ class Kubectl(Protocol):
 
 
 class Timeout(AssertionError):
-    """A condition that did not come true; says what was seen last."""
+    """A wait timed out. The message includes the last observed state."""
 
 
 def wait_until(
     what: str, look: Callable[[], T | None], describe: Callable[[], str] = str, seconds: float = GUARD_SECONDS
 ) -> T:
-    """The first true value of `look`, asked four times a second."""
+    """Poll a condition four times per second and return its first truthy value."""
     deadline = time.monotonic() + seconds
     while True:
         found = look()
         if found:
             return found
         if time.monotonic() > deadline:
-            raise Timeout(f"not within {seconds:.0f} s: {what}\n{describe()}")
+            raise Timeout(f"Timed out after {seconds:.0f} s waiting for: {what}\n{describe()}")
         time.sleep(0.25)
 
 
 @dataclass
 class Run:
-    """What `losses` reads from the logs: per attempt and step the exact loss, and how often each pair was logged."""
+    """Losses parsed from a job's logs, keyed by (attempt, step), and the keys that were logged twice."""
 
     losses: dict[tuple[int, int], float]
     evaluations: dict[int, float]
     repeats: list[tuple[int, int]]
 
     def by_step(self) -> dict[int, float]:
-        """The loss of each step in the attempt that counts: the newest that made it."""
+        """Return each step's loss from the latest attempt that completed it."""
         return {step: self.losses[attempt, step] for attempt, step in sorted(self.losses)}
 
 
 class Reference(NamedTuple):
-    """A job that nothing happened to."""
+    """The results of a job that ran without faults."""
 
     run: Run
     status: dict[str, Any]
@@ -93,7 +93,7 @@ class TrainingJob:
     namespace: str
     name: str
     logs_kept: dict[str, str]
-    """Of pods that were deleted on the way, kept by `keep_logs`."""
+    """Saved logs by pod name, including those of deleted pods."""
 
     @property
     def _reader(self) -> ApiReader:
@@ -116,7 +116,7 @@ class TrainingJob:
         return str(self.kubectl(*arguments, check=False).stdout)
 
     def wait(self, what: str, holds: Callable[[dict[str, Any]], Any], seconds: float = GUARD_SECONDS) -> dict[str, Any]:
-        """Until the status holds; fails early when the job ended otherwise."""
+        """Wait until the status satisfies a predicate. Fail immediately if the job finishes first."""
 
         def look() -> dict[str, Any]:
             status = self.status()
@@ -144,7 +144,7 @@ class TrainingJob:
         return self.wait(f"step {step}", lambda status: int(status.get("progress", {}).get("highestStep") or 0) >= step)
 
     def pods(self) -> dict[int, dict[str, Any]]:
-        """By slot, the newest that is not being deleted; spares have none."""
+        """Return the newest non-terminating pod of each slot, excluding spares."""
         selector = f"ciuic.io/job={self.name}"
         found = self._reader.pods(self.namespace, selector)
         living = [pod for pod in found if "deletionTimestamp" not in pod["metadata"]]
@@ -164,17 +164,16 @@ class TrainingJob:
         )
 
     def ranks(self, slot: int) -> Ranks:
-        """Those in the pod that the slot has now, or gets within a minute."""
+        """Wait until a slot has a pod and return a handle to its ranks."""
         pod = wait_until(f"slot {slot} has a pod", lambda: self.uids().get(slot, ""), self.describe)
         return Ranks(pod, self.describe)
 
     def reach(self, step: int, slot: int = 0, signal: str | None = None) -> int:
-        """Until the rank of a slot has completed `step`; sends it a signal there. Returns the step it is at."""
+        """Wait until a slot's rank completes `step`, optionally signal it, and return its current step."""
         return self.ranks(slot).reach(step, signal)
 
     def hold(self, step: int, slot: int = 0) -> int:
-        """All ranks stand still after `step`, or a little later, until `go_on` or a restart: one that is stopped holds the
-        others in the next collective."""
+        """Stop one rank at or shortly after `step`, which blocks the others in their next collective."""
         return self.reach(step, slot, "SIGSTOP")
 
     def go_on(self, slot: int = 0) -> None:
@@ -201,17 +200,17 @@ class TrainingJob:
         return self.kubectl("patch", "dsj", self.name, "-n", self.namespace, "--type=merge", "-p", body, check=check)
 
     def all_events(self) -> list[tuple[str, str]]:
-        """Of a job that is complete, which the last of them says."""
+        """Wait for the job's Completed event and return all of its events."""
         return wait_until("its last event", lambda: found if "Completed" in dict(found := self.events()) else [])
 
     def events(self) -> list[tuple[str, str]]:
-        """(reason, message) of the job's events, oldest first."""
+        """Return (reason, message) for each of the job's events, oldest first."""
         mine = [event for event in self._reader.events(self.namespace) if _regards(event).get("name") == self.name]
-        mine.sort(key=lambda event: int(event["metadata"]["resourceVersion"]))  # finer than its time
+        mine.sort(key=lambda event: int(event["metadata"]["resourceVersion"]))  # Timestamps are too coarse.
         return [(event["reason"], event.get("note") or event.get("message") or "") for event in mine]
 
     def run(self) -> Run:
-        """All that rank 0 logged in JSON, in every pod of slot 0 that there was. The log may be behind the status."""
+        """Return rank 0's losses from all of its pods, once the log has caught up with the status."""
         last = int(self.status().get("progress", {}).get("highestStep") or 0)
 
         def whole() -> Run | None:
@@ -255,13 +254,13 @@ def _read(line: str, run: Run) -> None:
 
 
 def restarts(software: int = 0, disruption: int = 0) -> dict[str, int]:
-    """As the status has them."""
+    """Return the expected value of `status.restarts`."""
     total = software + disruption
     return {"total": total, "software": software, "hardware": 0, "disruption": disruption, "falsePositive": 0}
 
 
 def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:
-    """The tiny model on two pods of one rank: memory copies every 2 steps, S3 every 10."""
+    """Build a two-pod job for the tiny model, with a snapshot every 2 steps and a checkpoint every 10."""
     spec: dict[str, Any] = {
         "nodes": 2,
         "accelerator": "cpu",
@@ -284,8 +283,7 @@ def checkpoint(run: str) -> dict[str, Any]:
 
 
 def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (), **changes: Any) -> dict[str, Any]:
-    """`counting.py` in place of the tiny model: the same steps and checkpoints, and hardly any work. After the steps `holds` rank 0
-    stands still by itself."""
+    """Build a job that runs the lightweight `counting.py`. Rank 0 stops itself after each step in `holds`."""
     container = {"name": "trainer", "volumeMounts": [{"name": "scripts", "mountPath": "/scripts"}]}
     volume = {"name": "scripts", "configMap": {"name": "scripts"}}
     spec: dict[str, Any] = {
@@ -300,7 +298,7 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
 
 
 def script(name: str, code: str, nodes: int = 2, **changes: Any) -> dict[str, Any]:
-    """An own script: starts in a second, for what is not about training."""
+    """Build a job that runs inline Python code, for tests that need no training."""
     spec = {"nodes": nodes, "accelerator": "cpu", "command": ["python", "-u", "-c", code], "memory": {"shm": "64Mi"}}
     return job(name, merge(spec, changes))
 
@@ -316,7 +314,7 @@ def job(name: str, spec: dict[str, Any]) -> dict[str, Any]:
 
 
 def merge(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """`changes` over `base`, maps merged, None removes."""
+    """Recursively merge `changes` into a copy of `base`. A value of None removes the key."""
     result = dict(base)
     for key, value in changes.items():
         if value is None:

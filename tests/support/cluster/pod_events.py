@@ -1,4 +1,4 @@
-"""What the API server tells of a job's pods while it lives, in the order in which the operator hears it. For recorded traces."""
+"""Recording of pod state transitions from an API server watch."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from tests.support.recorded_traces import Lives
 
 @contextmanager
 def pod_lives(namespace: str) -> Iterator[Lives]:
-    """Of every pod that is made within the block."""
+    """Record the state transitions of every pod created in the namespace while the context is active."""
     lives: Lives = {}
     get = [str(CACHE / "bin/current/kubectl"), "get", "--raw"]
     path = f"/api/v1/namespaces/{namespace}/pods"
@@ -49,11 +49,11 @@ def _note(lives: Lives, event: dict[str, Any], now: float) -> None:
 
 
 def _state(event: dict[str, Any]) -> str:
-    """Empty for what the simulated cluster does not tell apart."""
+    """Return the pod state for a watch event, or an empty string if the simulation does not model it."""
     pod = event["object"]
     if event["type"] == "DELETED":
-        return "gone"
+        return "deleted"
     if "deletionTimestamp" in pod["metadata"]:
-        return "ending"
+        return "terminating"
     placed = pod["spec"].get("nodeName")
-    return {"Pending": "placed" if placed else "made", "Running": "runs"}.get(pod["status"]["phase"], "")
+    return {"Pending": "scheduled" if placed else "created", "Running": "running"}.get(pod["status"]["phase"], "")

@@ -1,6 +1,6 @@
-"""The ranks in a pod, looked at and signalled from outside: every node is this machine. Used by the e2e tests.
+"""Inspection and signaling of a pod's ranks through the host's /proc.
 
-A job of these tests is over in seconds, and so long may any answer of the API server take: nothing here asks it.
+This avoids the API server, whose latency can exceed the duration of a test job.
 """
 
 import os
@@ -18,21 +18,21 @@ from tests.support.waiting import GUARD_SECONDS, until
 
 TICK_SECONDS = 0.005
 WORK = "/tmp/ciuic"
-"""Where an agent and its ranks leave word for each other."""
+"""The agent and its ranks exchange files in this directory."""
 
 
 @dataclass(frozen=True)
 class Ranks:
     pod: str
-    """Its UID. It needs not have started yet."""
+    """The UID of the pod, which may not have started yet."""
     describe: Callable[[], str] = str
-    """How the job is, for a test that waits in vain."""
+    """Returns the job's state for timeout messages."""
 
     def pids(self) -> list[int]:
         return [pid for pid in self._all() if _is_rank(Path(f"/proc/{pid}"))]
 
     def agent(self) -> int:
-        """Its PID: the first process of the container in which the ranks are."""
+        """Return the host PID of the agent, which is PID 1 in the trainer container."""
         return next(pid for pid in self._all() if _inside(pid) == 1 and Path(f"/proc/{pid}/root{WORK}").exists())
 
     def _all(self) -> list[int]:
@@ -44,8 +44,7 @@ class Ranks:
         send([self], signal)
 
     def reach(self, step: int, signal: str | None = None, attempt: int = 1) -> int:
-        """Until a rank has completed `step` in that attempt or a later one; sends it a signal at once. That is in the middle
-        of the training, whatever the machine's speed. Returns the step it is at."""
+        """Wait until a rank completes `step` in `attempt` or later, optionally signal it, and return its step."""
         deadline = time.monotonic() + GUARD_SECONDS
         while time.monotonic() < deadline:
             for pid, progress in self._progress():
@@ -59,14 +58,14 @@ class Ranks:
         )
 
     def stand_still(self, step: int) -> int:
-        """Until a rank that stops itself after `step` has done so. Returns the step."""
+        """Wait until a rank has stopped itself after `step` and return its current step."""
         at = self.reach(step)
         until(lambda: any(_is_stopped(Path(f"/proc/{pid}")) for pid in self.pids()))
         return at
 
     def _progress(self) -> Iterator[tuple[int, Progress]]:
         for pid in self.pids():
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # The process has exited.
                 inside = _inside(pid)
                 for path in Path(f"/proc/{pid}/root{WORK}").glob("attempt-*/progress-*"):
                     found = ProgressReader(path).read()
@@ -75,16 +74,16 @@ class Ranks:
 
 
 def send(pods: list[Ranks], signal: str) -> None:
-    """To all ranks of these pods in one moment."""
+    """Send a signal to all ranks of the given pods."""
     pids = [pid for pod in pods for pid in pod.pids()]
     assert len(pids) >= len(pods)
     for pid in pids:
-        with suppress(ProcessLookupError):  # its agent ends the others once the first has gone
+        with suppress(ProcessLookupError):  # The agent kills the other ranks when one exits.
             os.kill(pid, Signals[signal])
 
 
 def _inside(pid: int) -> int:
-    """Its PID in its container."""
+    """Translate a host PID to the PID inside its container."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(re.findall(r"^NSpid:.*\s(\d+)$", status, re.MULTILINE)[0])
 
@@ -92,14 +91,14 @@ def _inside(pid: int) -> int:
 def _is_stopped(process: Path) -> bool:
     try:
         return (process / "stat").read_text().rpartition(")")[2].split()[0] == "T"
-    except OSError:  # it has ended
+    except OSError:  # The process has exited.
         return False
 
 
 def _is_rank(process: Path) -> bool:
-    """A forked one has its parent's environment in /proc, but a name; what exec started, the reverse."""
+    """Return whether a process is a rank. Forked ranks are identified by name, others by environment."""
     try:
         name, environment = (process / "comm").read_text(), (process / "environ").read_bytes()
-    except OSError:  # it has ended
+    except OSError:  # The process has exited.
         return False
     return name.startswith("rank-") or b"\0CIUIC_ATTEMPT=" in environment

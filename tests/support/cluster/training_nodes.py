@@ -1,6 +1,6 @@
-"""Three nodes that train, with torch on the disk once: pods mount it from the first node's trainer image. Used by `make failures`.
+"""A three-node cluster for training, with two nodes in use and one free for a replacement pod.
 
-Two pods, each on a node of its own; the third node is free for the pod of one that is lost.
+To save disk space, pods mount PyTorch from the first node's trainer image.
 """
 
 import subprocess
@@ -16,7 +16,7 @@ from tests.support.cluster.commands import localcluster
 FIRST, *OTHERS = "node1", "node2", "node3"
 IMAGE = "ciuic/agent-only:test"
 OF_TRAINER = ("/opt/ciuic/venv", "/opt/ciuic/data")
-"""What the light image lacks, or has less of; the rest is of the same base."""
+"""These paths of the trainer image are mounted into the agent-only image."""
 APART = {
     "podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": [
@@ -31,7 +31,7 @@ APART = {
 
 @contextmanager
 def training_nodes() -> Iterator[dict[str, Any]]:
-    """The fields of `spec` by which a job trains there."""
+    """Start the extra nodes and yield the spec fields that a job needs to train on them."""
     layout = Layout.from_environment()
     files = layout.run / "trainer-files"
     files.mkdir(exist_ok=True)

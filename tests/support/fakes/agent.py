@@ -1,4 +1,4 @@
-"""Agents without ranks, for tests of the operator: they connect, report and obey as the protocol says, and remember."""
+"""A fake agent that follows the protocol without starting ranks."""
 
 import asyncio
 import ssl
@@ -19,13 +19,13 @@ PERIOD_SECONDS = 0.2
 
 @dataclass
 class PretendAgent:
-    """The agent of one rank pod, told what a pod is told: its CIUIC_AGENT_CONFIG and a token."""
+    """A fake agent for one pod, configured with the pod's CIUIC_AGENT_CONFIG and token."""
 
     config: AgentConfig
     token: str
     slot: int
     told: list[Directive] = field(default_factory=list)
-    """Every directive that differed from the one before."""
+    """The directives received so far, without consecutive duplicates."""
     refusals: list[str] = field(default_factory=list)
     closes: list[tuple[int | None, str]] = field(default_factory=list)
     state: AgentState = AgentState.QUIESCED
@@ -94,7 +94,7 @@ class PretendAgent:
                 except aiohttp.WSServerHandshakeError as refusal:
                     self.refusals.append(f"{refusal.status}")
                 except (aiohttp.ClientError, ConnectionError):
-                    pass  # the operator is down: that is what some tests are about
+                    pass  # Some tests stop the operator on purpose.
                 await asyncio.sleep(PERIOD_SECONDS)
 
     async def _speak(self, socket: aiohttp.ClientWebSocketResponse) -> None:
@@ -113,7 +113,7 @@ class PretendAgent:
 
 
 def config_of(pod: dict[str, object]) -> AgentConfig:
-    """What the operator wrote into a pod for its agent."""
+    """Extract the agent configuration from a pod manifest."""
     spec = msgspec.convert(pod["spec"], dict[str, object])
     for container in msgspec.convert(spec["containers"], list[dict[str, object]]):
         if container["name"] == names.CONTAINER:

@@ -1,4 +1,4 @@
-"""A chat server on loopback that answers as it is told to and keeps what it got, for tests of alerts."""
+"""A fake chat webhook server that records requests and sends scripted replies."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ class Reply:
     hangs: bool = False
     in_pieces: bool = False
     without_end: bool = False
-    """Only with the one before."""
+    """Whether a chunked response is left unfinished."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Got:
     headers: dict[str, str]
     raw: bytes
     at_seconds: float
-    """Of the monotonic clock."""
+    """The arrival time on the monotonic clock."""
 
     @property
     def body(self) -> Any:
@@ -40,9 +40,9 @@ class Got:
 @dataclass
 class ChatServer:
     url: str = ""
-    """Of this server, without a path."""
+    """The server's base URL."""
     replies: list[Reply] = field(default_factory=list)
-    """Given one after the other; afterwards all is well."""
+    """These replies are sent in order. Later requests succeed."""
     got: list[Got] = field(default_factory=list)
     _hanging: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -85,7 +85,7 @@ async def chat_server(*replies: Reply, host: str = "127.0.0.1", port: int = 0) -
 
 @contextmanager
 def chat_server_aside(*replies: Reply, host: str = "127.0.0.1") -> Iterator[ChatServer]:
-    """In a thread of its own, for tests that block. `host` is an address of this machine that the operator reaches."""
+    """Run the chat server in a thread for synchronous tests. The operator must be able to reach `host`."""
     made: list[ChatServer] = []
     ready = threading.Event()
     loop = asyncio.new_event_loop()

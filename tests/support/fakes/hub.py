@@ -1,4 +1,4 @@
-"""The operator's end of the WebSocket, in a few lines: it records what agents report and says what a test wants said."""
+"""A fake agent server that records reports and sends the directives that a test sets."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,15 +16,15 @@ from tests.support.waiting import GUARD_SECONDS, eventually
 class Hub:
     port: int
     reports: dict[int, list[Report]] = field(default_factory=dict)
-    """By incarnation, oldest first."""
+    """Received reports by incarnation, oldest first."""
     directives: dict[int, Directive] = field(default_factory=dict)
-    """By incarnation: what is said in reply to each report, and at once when it changes."""
+    """The current directive by incarnation. It is sent when it changes and in reply to each report."""
     connections: int = 0
-    """How many there have been."""
+    """The total number of accepted connections."""
     silent: bool = False
-    """Reports are taken and nothing is said."""
+    """Whether to accept reports without replying."""
     refusal: str = ""
-    """Connections are refused with this sentence."""
+    """If set, connections are rejected with this message."""
     headers: list[dict[str, str]] = field(default_factory=list)
     _sockets: dict[int, web.WebSocketResponse] = field(default_factory=dict)
     _runner: web.AppRunner | None = None
@@ -47,7 +47,7 @@ class Hub:
             self._runner = None
 
     def cut(self) -> None:
-        """As when the network fails: no closing handshake."""
+        """Abort all connections without a closing handshake."""
         for socket in self._sockets.values():
             transport = socket._req.transport if socket._req is not None else None
             if transport is not None:
@@ -69,7 +69,7 @@ class Hub:
     async def told(
         self, incarnation: int, what: str, condition: Callable[[Report], object], seconds: float = GUARD_SECONDS
     ) -> Report:
-        """The newest report, once it meets the condition."""
+        """Wait until an agent's latest report satisfies the condition and return it."""
 
         def met() -> Report | None:
             report = self.newest(incarnation)
@@ -100,5 +100,5 @@ class Hub:
                 if directive is not None and not self.silent:
                     await socket.send_bytes(messages.encode(directive))
         except (ConnectionError, asyncio.IncompleteReadError):
-            pass  # the agent is gone, or the test cut the line
+            pass  # The agent exited, or the test aborted the connection.
         return socket

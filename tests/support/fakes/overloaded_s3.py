@@ -1,4 +1,4 @@
-"""An S3 that answers 503 to everything, as one does that is asked too often. For tests and `make failures`."""
+"""A fake S3 server that answers every request with 503 SlowDown."""
 
 import threading
 from collections.abc import Iterator

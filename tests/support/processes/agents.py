@@ -1,4 +1,4 @@
-"""The agent of a rank pod as a real process, with a memory tier that outlives it."""
+"""A real agent process whose memory tier survives restarts."""
 
 import os
 import signal
@@ -26,7 +26,7 @@ ONLY_NEWS = (
     "import os\nfrom ciuic_trainer.agent import bootstrap, main, operator_client\n"
     "operator_client.REPORT_INTERVAL_SECONDS = 3600.0\nmain.main(bootstrap.set_up_agent(os.environ))\n"
 )
-"""An agent that reports what is worth telling at once, and nothing else: what it tells was not found by the way."""
+"""This program runs an agent without periodic heartbeats, so every report is triggered by a change."""
 
 
 def rank_command(*arguments: object) -> tuple[str, ...]:
@@ -35,7 +35,7 @@ def rank_command(*arguments: object) -> tuple[str, ...]:
 
 @dataclass
 class AgentProcess:
-    """One pod: folder, configuration, and one life after another of its agent."""
+    """The directory, configuration and restartable agent process of one pod."""
 
     config: AgentConfig
     folder: Path
@@ -64,7 +64,7 @@ class AgentProcess:
 
     def start(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
-        # Of its own and short: a Unix socket's path has room for 107 characters.
+        # Use a short path, because Unix socket paths are limited to 107 characters.
         self._scratch = tempfile.TemporaryDirectory(prefix="agent-")
         token = self.folder / "token"
         token.write_text(f"token-{self.incarnation}\n")
@@ -91,14 +91,14 @@ class AgentProcess:
             )
 
     async def says(self, text: str) -> None:
-        """In its log, which may come after what it reports."""
-        await eventually(f"it says {text}", lambda: text in self.log)
+        """Wait until the agent's log contains `text`. The log can lag behind reports."""
+        await eventually(f"the log contains {text}", lambda: text in self.log)
 
     def children(self) -> list[int]:
         return list_descendants(self.process.pid) if self.process is not None and self.process.poll() is None else []
 
     def ranks(self) -> list[int]:
-        """All that lives below the agent but its fork server."""
+        """Return the PIDs of the agent's descendants, except the fork server."""
         return [pid for pid in self.children() if not is_fork_server(pid)]
 
     def fork_server(self) -> int:
@@ -106,7 +106,7 @@ class AgentProcess:
         return pid
 
     def pause(self) -> None:
-        """The agent alone stops, as by SIGSTOP; its ranks go on."""
+        """Stop the agent with SIGSTOP while its ranks keep running."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
 
@@ -115,11 +115,11 @@ class AgentProcess:
         self.process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """As when the container is out of memory: agent and ranks are gone at once, the memory tier stays."""
+        """Kill the agent and its ranks but keep the memory tier, like a container OOM kill."""
         if self.process is None:
             return
         with suppress(ProcessLookupError):
-            os.kill(self.process.pid, signal.SIGSTOP)  # it must not see its ranks die first
+            os.kill(self.process.pid, signal.SIGSTOP)  # The agent must not observe its ranks exiting.
         for pid in self.children():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -141,8 +141,10 @@ class AgentProcess:
 
 
 def is_fork_server(pid: int) -> bool:
-    """It goes by python's name while that starts, and by none when it has just ended. What it forks has its command line, and
-    other names."""
+    """Return whether a process is the fork server.
+
+    It is named python during startup and has no name after exit. Its children share its command line but not its name.
+    """
     name = name_of(pid)
     return name in ("fork-server", "") or (
         name.startswith("python") and fork_server.__name__ in told_of(pid, "cmdline")
@@ -165,7 +167,7 @@ def attempt_link(number: int, parent: int | None = None, restored: CheckpointId 
 
 
 def quiet(attempt: int, slot: int = 0, **fields: Any) -> Directive:
-    """End what runs, get ready."""
+    """Build a directive to stop any running ranks and prepare for an attempt."""
     return Directive(attempt=attempt, run=False, slot=slot, **({"claim": slot == 0} | fields))
 
 
@@ -178,7 +180,7 @@ def go(
     lineage: tuple[Attempt, ...] | None = None,
     **fields: Any,
 ) -> Directive:
-    """Start the ranks of an attempt."""
+    """Build a directive to start the ranks of an attempt."""
     assert rendezvous is not None
     base: dict[str, Any] = {
         "attempt": attempt,

@@ -1,6 +1,4 @@
-"""Questions to an API server without a process for each: tests ask several times a second, and kubectl takes a tenth of a
-second of processor time for an answer. What a user would type stays with kubectl.
-"""
+"""An in-process Kubernetes client for polling, which avoids 0.1 s of CPU time per kubectl call."""
 
 import json
 from functools import cache
@@ -16,13 +14,13 @@ class ApiReader:
         settings = client.Configuration()
         config.load_kube_config(str(kubeconfig), client_configuration=settings)
         settings.proxy = None
-        if not settings.verify_ssl:  # a server of one test, whose certificate nobody has signed
+        if not settings.verify_ssl:  # Test servers use self-signed certificates.
             urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
         api = client.ApiClient(settings)
         self._core, self._custom = client.CoreV1Api(api), client.CustomObjectsApi(api)
 
     def job(self, namespace: str, name: str) -> dict[str, Any]:
-        """Empty when there is none."""
+        """Return a DeepSeekJob, or an empty dict if it does not exist."""
         try:
             found = self._custom.get_namespaced_custom_object("ciuic.io", "v1alpha1", namespace, "deepseekjobs", name)
         except client.ApiException as error:
@@ -44,5 +42,5 @@ def _items(response: Any) -> list[dict[str, Any]]:
 
 @cache
 def reader(kubeconfig: Path) -> ApiReader:
-    """One for each API server of the tests: it keeps its connection."""
+    """Return a cached client for the kubeconfig, so that its connection is reused."""
     return ApiReader(kubeconfig)

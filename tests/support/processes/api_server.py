@@ -1,7 +1,6 @@
-"""A real API server of a test's own: etcd and kube-apiserver as processes on free loopback ports. Used by conftest.
+"""A private etcd and kube-apiserver on loopback ports.
 
-No controllers, no kubelet: pods are what the test says they are, and nothing else changes them. It shares nothing with
-the local cluster but the binaries, so both can run at once.
+There are no controllers or kubelets, so only the test changes pods. It can run alongside the local cluster.
 """
 
 import ctypes
@@ -32,7 +31,7 @@ from tools.python_environment import cache_folder
 CACHE = cache_folder()
 TOKEN = "the-admin-of-this-test"
 ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
-"""Says so when the API server serves jobs. `kubectl wait` fails where it comes before the first condition."""
+"""These kubectl arguments list the CRD's true conditions. `kubectl wait` fails if there are none yet."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +44,7 @@ class ApiServer:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """It keeps its connections and answers nothing: calls wait, and watches show nothing."""
+        """Freeze the API server so that requests and watches block on open connections."""
         os.kill(self.process_id, signal.SIGSTOP)
         try:
             yield
@@ -67,7 +66,7 @@ class ApiServer:
 
 
 def connected(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
-    """kubectl waits ten seconds for a connection, whatever it is told. Where it ends of that it has sent nothing."""
+    """Run a command, repeating it after kubectl's fixed TLS handshake timeout, when nothing was sent yet."""
     while True:
         done = subprocess.run(command, capture_output=True, text=True, **options)
         if done.returncode == 0 or "TLS handshake timeout" not in done.stderr:
@@ -108,7 +107,7 @@ def running(folder: Path, version: str | None = None, *, install_crd: bool = Tru
             if install_crd:
                 found.kubectl("apply", "--server-side", "-f", "-", stdin=custom_resource_definition())
                 until(lambda: "Established" in found.run(*ESTABLISHED).stdout)
-            # Which a controller would make.
+            # No controller is running to create this account.
             found.kubectl("create", "serviceaccount", "default")
             yield found
         finally:
@@ -118,7 +117,7 @@ def running(folder: Path, version: str | None = None, *, install_crd: bool = Tru
 
 
 def start(command: list[str], log: BinaryIO, environment: dict[str, str]) -> subprocess.Popen[bytes]:
-    """A process that ends with the test run, however that ends."""
+    """Start a process that is killed when the test process exits."""
     return subprocess.Popen(command, stdout=log, stderr=log, env=environment, preexec_fn=die_with_parent)
 
 
@@ -130,7 +129,7 @@ def binary(name: str) -> str:
     cached = CACHE / "bin/current" / name
     found = str(cached) if cached.exists() else shutil.which(name)
     if found is None:
-        pytest.fail(f"no {name}: `make test` builds one together with the local cluster")
+        pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
     return found
 
 
@@ -138,8 +137,10 @@ _kept: list[socket.socket] = []
 
 
 def free_ports(count: int) -> list[int]:
-    """For servers that are started later. The ports stay bound here until this process ends: the kernel gives them to nobody who
-    asks for any, and who is told the number may listen there all the same."""
+    """Reserve ports for servers that start later.
+
+    They stay bound with SO_REUSEADDR, so the kernel does not assign them again but a server can still listen on them.
+    """
     ports = []
     for _ in range(count):
         kept = socket.socket()
@@ -151,7 +152,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def wait_ready(url: str, processes: list[subprocess.Popen[bytes]], log: Path) -> None:
-    """Fails when one of them has ended; one that lives may take any time."""
+    """Wait until the API server is ready. Fail if one of the processes exits."""
     context = ssl._create_unverified_context()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     request = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})

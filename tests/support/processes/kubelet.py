@@ -1,4 +1,4 @@
-"""What a kubelet does for the pods of a job: real agents with real ranks, their files and credentials. For tests of long jobs."""
+"""A minimal kubelet substitute that runs a real agent for each pod of a job."""
 
 import shutil
 import sys
@@ -12,11 +12,11 @@ from tests.support.processes.agents import AgentProcess
 from tests.support.processes.live_job import LiveJob
 
 TOKEN_SECONDS = 600.0
-"""After which a kubelet would have written a new one long ago."""
+"""Service account tokens are refreshed at this interval."""
 
 
 class Pods:
-    """`script` is what their ranks run."""
+    """The agent processes of a job whose ranks run `script`."""
 
     def __init__(self, job: LiveJob, folder: Path, environment: dict[str, str], script: Path) -> None:
         self._job = job
@@ -37,7 +37,7 @@ class Pods:
         (self._folder / f"{name}.token").write_text(self._job.token(name))
 
     def start(self) -> None:
-        """Those that have no agent yet."""
+        """Start an agent for each pod that has none."""
         for name, pod in self._job.pods().items():
             if name in self.agents:
                 continue
@@ -49,14 +49,14 @@ class Pods:
             self.agents[name].start()
 
     def lose(self, name: str) -> None:
-        """The pod, with what it held in memory."""
+        """Force-delete a pod and its memory tier."""
         agent = self.agents.pop(name)
         agent.kill()
         shutil.rmtree(agent.memory)
         self._job.kubectl("delete", "pod", name, "--grace-period=0", "--force")
 
     def lose_memory(self) -> None:
-        """All containers end at once, and what they held in memory is gone with them."""
+        """Restart all agents with empty memory tiers."""
         for agent in self.agents.values():
             agent.kill()
             shutil.rmtree(agent.memory)

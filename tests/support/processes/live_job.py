@@ -1,4 +1,4 @@
-"""A job on a real API server, its pods and their pretend agents, for tests of the operator."""
+"""A job on a real API server, with fake agents for its pods."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,7 +17,7 @@ class LiveJob:
     namespace: str
     name: str = "tiny"
     agents: dict[str, PretendAgent] = field(default_factory=dict)
-    """By pod name."""
+    """The fake agents by pod name."""
 
     def apply(self, **spec: Any) -> None:
         work = {} if "training" in spec else {"command": ["python", "x.py"]}
@@ -55,7 +55,7 @@ class LiveJob:
         return [(item["reason"], item["message"]) for item in self._reader.events(self.namespace)]
 
     async def has(self, what: str, seconds: float = GUARD_SECONDS, **fields: Any) -> dict[str, Any]:
-        """The status once it has these fields."""
+        """Wait until the status has the given field values and return it."""
 
         seen: dict[str, Any] = {}
 
@@ -75,14 +75,14 @@ class LiveJob:
         await eventually(f"pods {names}", lambda: set(self.pods()) == set(names), pause=0.1)
 
     def bind(self, pod_name: str, node: str) -> None:
-        """As the scheduler does. A pod on a node that is deleted goes when its kubelet says so: here, never."""
+        """Bind a pod to a node. Without a kubelet, a bound pod stays Terminating after deletion."""
         target = {"apiVersion": "v1", "kind": "Node", "name": node}
         binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod_name}, "target": target}
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
         self.api.kubectl("create", "--raw", path, "-f", "-", stdin=binding)
 
     def agent(self, pod_name: str, **changes: str) -> PretendAgent:
-        """The agent of a pod, with a token that the server bound to it; not started yet."""
+        """Create a fake agent with a pod-bound token, without starting it."""
         pod = self.pods()[pod_name]
         config = config_of(pod)
         labels = pod["metadata"]["labels"]
@@ -92,7 +92,7 @@ class LiveJob:
         )
 
     def token(self, pod_name: str, audience: str = "") -> str:
-        """Of the pod's agent, as a kubelet gets it."""
+        """Request a service account token that is bound to the pod."""
         pod = self.pods()[pod_name]
         config = config_of(pod)
         audience = audience or token_audience(config.namespace, config.job, config.job_uid)
@@ -101,14 +101,14 @@ class LiveJob:
         return self.kubectl("create", "token", "default", f"--audience={audience}", *bound).strip()
 
     def connect(self) -> None:
-        """Pods without an agent get one."""
+        """Start a fake agent for each pod that has none."""
         for name in self.pods():
             if name not in self.agents:
                 self.agents[name] = self.agent(name)
                 self.agents[name].start()
 
     async def runs(self, **spec: Any) -> None:
-        """Applies the job and brings it to Running."""
+        """Apply the job, connect its agents and wait until it is Running."""
         self.apply(**spec)
         await self.has_pods("tiny-0-0", "tiny-1-1")
         self.connect()

@@ -1,4 +1,4 @@
-"""The operator as a process beside a test's API server, with exactly the rights that kube.RULES names."""
+"""A real operator process that has exactly the RBAC permissions it declares."""
 
 import json
 import os
@@ -23,12 +23,11 @@ RELEASE_NAMESPACE = "deepseekjob-system"
 ACCOUNT = "operator"
 CA_SECRET = "deepseekjob-hub-ca"
 LEASE_SECONDS = 30
-"""Twice the default: where all tests share two processors, an API server was seen to answer nothing for 7 s, and an operator that
-can not renew its Lease for two thirds of this ends, as it should."""
+"""The Lease lasts twice the default, so that a slow API server does not cost the operator its leadership."""
 
 
 def grant(api: ApiServer) -> Path:
-    """Makes the operator's account with its roles; returns a kubeconfig for it."""
+    """Create the operator's service account and roles, and return its kubeconfig."""
     places = {"cluster": None, "release": RELEASE_NAMESPACE, "lease": LEASE_NAMESPACE}
     api.kubectl("create", "namespace", RELEASE_NAMESPACE)
     api.kubectl("create", "serviceaccount", ACCOUNT, "-n", RELEASE_NAMESPACE)
@@ -75,7 +74,7 @@ def write_account_kubeconfig(api: ApiServer, account: str) -> Path:
 
 @dataclass
 class OperatorProcess:
-    """One life after another of the operator of one release."""
+    """A restartable operator process."""
 
     kubeconfig: Path
     folder: Path
@@ -103,7 +102,7 @@ class OperatorProcess:
             "CIUIC_HUB_CA_SECRET": CA_SECRET,
             "CIUIC_METRICS_PORT": str(self.metrics_port),
             "CIUIC_LEASE_SECONDS": str(LEASE_SECONDS),
-            # Of one pod: what is started again need not wait for the Lease of what was killed.
+            # With the same pod UID, a restarted operator need not wait for the old Lease.
             "CIUIC_POD_UID": "pod-of-the-test",
         }
         with (self.folder / "operator.log").open("ab") as log:
@@ -130,11 +129,11 @@ class OperatorProcess:
         await self.ended()
 
     def faults(self) -> list[str]:
-        """What its log says of some. kopf calls it an error when it has to ask the API server again."""
+        """Return the operator's error log lines, except kopf's errors about retried requests."""
         return [line for line in self.log.splitlines() if " ERROR ciuic" in line or "Traceback" in line]
 
     async def stop(self) -> int:
-        """As a pod is stopped."""
+        """Send SIGTERM to the operator and return its exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         return await self.ended()
@@ -156,7 +155,7 @@ class OperatorProcess:
 
 @contextmanager
 def operator_process(kubeconfig: Path, folder: Path, **environment: str) -> Iterator[OperatorProcess]:
-    """Not started yet; whatever lives in the end is ended."""
+    """Yield an operator that is not started yet, and terminate it on exit."""
     folder.mkdir(parents=True, exist_ok=True)
     made = OperatorProcess(kubeconfig=kubeconfig, folder=folder, environment=environment)
     try:

@@ -1,6 +1,6 @@
-"""Real ranks for tests: processes forked from a server that has torch and DeepSpeed loaded, started as the agent would.
+"""Real ranks, forked from a server that has preloaded PyTorch and DeepSpeed.
 
-No torch here: the process that runs the tests stays light.
+This module does not import PyTorch, which keeps the test process small.
 """
 
 import json
@@ -28,7 +28,7 @@ from ciuic_trainer.train.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
 
 PATIENCE_SECONDS = 600.0
-"""With ranks of which none moves."""
+"""A wait fails if no rank makes progress for this long."""
 PAUSE_SECONDS = 0.01
 Patch = Callable[[], None]
 Progresses = list[Progress | None]
@@ -43,7 +43,7 @@ def fork_server() -> ForkServerContext:
 
 
 def call(context: ForkServerContext, function: Callable[..., Any], *arguments: Any) -> Any:
-    """What `function` returns in a process that has torch."""
+    """Call `function` in a forked process that has PyTorch loaded and return its result."""
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=_answer, args=(theirs, function, arguments))
     process.start()
@@ -63,7 +63,7 @@ def _answer(connection: Connection, function: Callable[..., Any], arguments: tup
 
 
 def alone(folder: Path) -> RankEnv:
-    """Of a job with one rank."""
+    """Return the rank environment for a single-rank job."""
     progress.create(folder / "progress")
     return RankEnv(
         rank=0,
@@ -88,12 +88,12 @@ class Attempt:
     folder: Path
 
     def wait(self) -> tuple[int | None, ...]:
-        """The exit codes, once all ranks have ended."""
+        """Wait for all ranks to exit and return their exit codes."""
         self._wait(lambda _: not any(process.is_alive() for process in self.processes))
         return tuple(process.exitcode for process in self.processes)
 
     def reach(self, step: int) -> None:
-        """Until every rank has completed `step`."""
+        """Wait until every rank has completed `step`."""
 
         def reached(ranks: Progresses) -> bool:
             assert all(process.is_alive() for process in self.processes), f"a rank ended early\n{self.outputs()}"
@@ -102,7 +102,7 @@ class Attempt:
         self._wait(reached)
 
     def stand_still(self) -> None:
-        """Until rank 0 has stopped itself, as `injections.at_steps` can make it do."""
+        """Wait until rank 0 has stopped itself with SIGSTOP."""
         pid = self.processes[0].pid
         self._wait(lambda _: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
 
@@ -112,7 +112,7 @@ class Attempt:
         while not over(seen := [reader.read() for reader in readers]):
             if seen != ranks:
                 ranks, moved_at = seen, time.monotonic()
-            assert time.monotonic() < moved_at + PATIENCE_SECONDS, f"no rank moves\n{self.outputs()}"
+            assert time.monotonic() < moved_at + PATIENCE_SECONDS, f"No rank is making progress.\n{self.outputs()}"
             time.sleep(PAUSE_SECONDS)
 
     def send(self, rank: int, number: signal.Signals) -> None:
@@ -146,7 +146,7 @@ class Job:
     checkpoint_every: int = 0
     memory_every: int = 0
     patch: Patch | None = None
-    """Of attempts that are not given one of their own."""
+    """The default patch for attempts that do not specify one."""
     started: list[Attempt] = field(default_factory=list)
 
     def start(
@@ -196,7 +196,7 @@ class Job:
         return self.tier(rank).list_snapshots()
 
     def newest(self) -> CheckpointId:
-        """The newest checkpoint that every rank holds, as the planner would choose it."""
+        """Return the newest snapshot that all ranks have."""
         everywhere = [{held.checkpoint for held in self.held(rank)} for rank in range(self.world_size)]
         return max(set.intersection(*everywhere))
 
@@ -218,7 +218,7 @@ def job(context: ForkServerContext, folder: Path, training: Mapping[str, Any], *
 
 
 def run_rank(environ: dict[str, str], output: Path, patch: Patch | None) -> None:
-    """In the forked process: become this rank."""
+    """Run the trainer as one rank in the forked process."""
     descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)

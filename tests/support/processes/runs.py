@@ -1,4 +1,4 @@
-"""A run's objects on an S3 server, as ranks and slot 0 write them, and as a look at the run tells them. For the agent's tests."""
+"""Helpers that write, scan and corrupt a run's checkpoints on an S3 server."""
 
 from pathlib import Path
 

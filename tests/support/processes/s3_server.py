@@ -1,4 +1,4 @@
-"""A real S3 server on loopback for one test, which can be stopped and started. Its buckets are directories."""
+"""A restartable S3 server on loopback that stores buckets as directories."""
 
 import os
 import socket
@@ -63,12 +63,12 @@ class Gateway:
             self._process = None
 
     def signal(self, number: int) -> None:
-        """SIGSTOP: it takes connections and does not answer."""
+        """Signal the server. After SIGSTOP it accepts connections but does not respond."""
         assert self._process is not None
         self._process.send_signal(number)
 
     def objects(self, prefix: str = "runs/team/tiny") -> list[str]:
-        """Keys below the run, as the server's directory has them."""
+        """List the keys under a prefix by reading the server's directory."""
         root = self.bucket_path / prefix
         found = [Path(folder, name) for folder, _, names in os.walk(root) for name in names]
         return sorted(str(path.relative_to(root)) for path in found)

@@ -1,4 +1,4 @@
-"""Small volumes in memory, for what happens when one is full. Used by the tests of memory tier, cache and shortages."""
+"""Small tmpfs volumes for out-of-space tests."""
 
 import subprocess
 from collections.abc import Iterator
@@ -13,4 +13,4 @@ def small_volume(path: Path, size_bytes: int) -> Iterator[Path]:
     try:
         yield path
     finally:
-        subprocess.run(["umount", "--lazy", str(path)], check=True)  # somebody may still have a file open
+        subprocess.run(["umount", "--lazy", str(path)], check=True)  # A file may still be open.

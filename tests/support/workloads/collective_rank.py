@@ -1,4 +1,4 @@
-"""Three ranks that meet in real collectives until rank 1 stays away: `collective_rank.py HOW BACKEND`. Started by the agent."""
+"""Run real collectives until rank 1 hangs. Usage: `collective_rank.py HOW BACKEND`."""
 
 import ctypes
 import os
@@ -20,7 +20,7 @@ CULPRIT = 1
 
 
 class Samples(Dataset[int]):
-    """Its worker process stops moving at one sample, with the culprit waiting for it."""
+    """A dataset that blocks its DataLoader worker at one sample."""
 
     def __init__(self, stop_at: int) -> None:
         self._stop_at = stop_at
@@ -64,12 +64,12 @@ def main(how: str, backend: str) -> None:
     stop_at = BEFORE if how == "loader" and rank == CULPRIT else -1
     batches = iter(DataLoader(Samples(stop_at), batch_size=1, num_workers=1 if how == "loader" else 0))
     value = torch.ones(4, device=device)
-    clone: Any = torch.distributed.new_group() if how == "elsewhere" else None  # as DeepSpeed has one for gradients
+    clone: Any = torch.distributed.new_group() if how == "elsewhere" else None  # Like DeepSpeed's gradient group.
     if clone is not None:
         torch.distributed.all_reduce(value, group=clone)
     for step in range(100_000):
         next(batches)
-        with progress.within(Phase.CHECKPOINT):  # so short that nobody ever sees it
+        with progress.within(Phase.CHECKPOINT):  # Too short for the agent to sample.
             if rank == CULPRIT and step == BEFORE and how == "stopped":
                 os.kill(os.getpid(), signal.SIGSTOP)
         if rank == CULPRIT and step == BEFORE:
@@ -90,7 +90,7 @@ def main(how: str, backend: str) -> None:
                     torch.distributed.barrier()
                     continue
         torch.distributed.all_reduce(value)
-        value.tolist()  # a GPU's rank calls on, and waits where it wants a result
+        value.tolist()  # GPU collectives are asynchronous, so the rank blocks here.
         progress.step(step + 1)
         time.sleep(0.01)
 

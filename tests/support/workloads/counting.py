@@ -1,10 +1,6 @@
-"""A script of one's own that counts its steps, and keeps the sum as the trainer keeps its state. `jobs.counting` runs it in
-pods, for what befalls checkpoints and not training: it starts sooner and leaves the processor to others.
+"""A lightweight custom script that checkpoints the sum of its step numbers.
 
-    counting.py STEPS STEP...
-
-After each STEP of the first attempt rank 0 stands still, until somebody sends it SIGCONT: whoever wants to hold it there need
-not be quick.
+Usage: `counting.py STEPS STEP...`. In the first attempt, rank 0 stops after each STEP until it receives SIGCONT.
 """
 
 import json
@@ -19,7 +15,7 @@ from ciuic_trainer import checkpoint, progress
 
 
 class Total:
-    """Of the numbers of all steps, in this attempt and those it goes on from."""
+    """The sum of all completed step numbers, including those of earlier attempts."""
 
     value = 0
 
@@ -44,7 +40,7 @@ def main(steps: int, *holds: int) -> None:
                 os.kill(os.getpid(), signal.SIGSTOP)
         checkpoint.save(step, total, final=step == steps)
     if total.value != steps * (steps + 1) // 2:
-        sys.exit(f"a step was lost or made twice: the sum is {total.value}")
+        sys.exit(f"a step was lost or repeated: the sum is {total.value}")
 
 
 if __name__ == "__main__":

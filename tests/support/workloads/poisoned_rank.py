@@ -1,6 +1,4 @@
-"""A rank of the built-in trainer that finds a sample which makes its model overflow. It is the command of the ranks in
-`test_long_training`, which says in POISONED_SAMPLE which one; without that it is an ordinary rank.
-"""
+"""Run the built-in trainer so that the sample in POISONED_SAMPLE, if set, causes an overflow."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""What ranks do in the agent's component tests: `rank.py MODE [ARGUMENTS]`. Started by the agent, never imported."""
+"""Rank behaviors for the agent's tests. Usage: `rank.py MODE [ARGUMENTS]`."""
 
 import json
 import os
@@ -27,7 +27,7 @@ def stopped(_number: int, _frame: object) -> None:
 
 
 def sleep() -> None:
-    """Well-behaved: ends with 75 on TERM, and says how often it was asked in the file that is named."""
+    """Sleep until SIGTERM, then exit with code 75."""
     signal.signal(signal.SIGTERM, stopped)
     forever("sleeps")
 
@@ -39,14 +39,14 @@ def crash(code: str, *lines: str) -> None:
 
 
 def crash_on(trigger: str, *lines: str) -> None:
-    """When the file appears."""
+    """Exit with code 1 when the trigger file appears."""
     while not Path(trigger).exists():
         time.sleep(TICK_SECONDS)
     crash("1", *lines)
 
 
 def hang(terms: str = "") -> None:
-    """Notes each TERM in the file and goes on."""
+    """Keep running after SIGTERM, and record each signal in a file."""
 
     def note(_number: int, _frame: object) -> None:
         if terms:
@@ -60,7 +60,7 @@ def hang(terms: str = "") -> None:
 
 
 def stand_still(how: str, path: str = "") -> None:
-    """Ways of not moving, each at a place of its own."""
+    """Block forever in one of several ways, each with a distinct stack frame."""
     print("stands still", flush=True)
     if how == "loop":
         in_a_loop()
@@ -78,7 +78,7 @@ def in_a_loop() -> None:
 
 
 def holding_the_interpreter() -> None:
-    """One call into C that never lets another thread run."""
+    """Block in a C call that never releases the GIL."""
     re.match(r"(a+)+$", "a" * 40 + "b")
 
 
@@ -94,7 +94,7 @@ def at_a_pipe(path: str) -> None:
 
 
 def orphan(port: str) -> None:
-    """Leaves a grandchild in another session, without a living parent, that holds a port and does not mind TERM."""
+    """Leave an orphaned grandchild in a new session that holds a port and ignores SIGTERM."""
     if os.fork() == 0:
         os.setsid()
         if os.fork() == 0:
@@ -112,7 +112,7 @@ def orphan(port: str) -> None:
 
 
 def environment(path: str) -> None:
-    """Writes down what the rank can see of its environment."""
+    """Write the rank's environment and process attributes to a JSON file."""
     import numpy
 
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)
@@ -130,10 +130,9 @@ def environment(path: str) -> None:
 
 
 def train(control: str, size_bytes: str = "65536") -> None:
-    """Completes steps up to the number in the file `control`, with copies into the memory tier as its environment says.
+    """Complete steps up to the number in the `control` file, writing snapshots at the configured interval.
 
-    The state is a byte string that depends on rank, step and attempt, as if each attempt's gradients were perturbed: a
-    restored one must be all of the checkpoint that was asked for.
+    The state depends on rank, step and attempt, so restoring the wrong checkpoint is detected.
     """
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_trainer.checkpointing.memory_tier import MemoryTier
@@ -189,7 +188,7 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
 
 def data(url: str, size_bytes: str, crc32: str) -> None:
-    """Asks its agent for a file of token data."""
+    """Request a token file from the agent and wait for it."""
     from ciuic_trainer.ipc import data_requests
     from ciuic_trainer.ipc.rank_env import RankEnv
 
@@ -204,7 +203,7 @@ def data(url: str, size_bytes: str, crc32: str) -> None:
 
 
 def diverge() -> None:
-    """Asks to leave out what comes after what it was told to leave out, and ends."""
+    """Request a rollback that skips the next 16 samples, then exit."""
     from ciuic_api.wire.lineage import Skip
     from ciuic_api.wire.messages import Rollback
     from ciuic_trainer.ipc.messages import RankWarning, RollbackRequested, Sender
@@ -220,7 +219,7 @@ def diverge() -> None:
 
 
 def find_damage() -> None:
-    """In the checkpoint that its agent had found sound."""
+    """Report a restore failure for a checkpoint that the agent has verified."""
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_api.wire.messages import RestoreFailure
     from ciuic_trainer.ipc.messages import RestoreFailed, Sender
@@ -233,7 +232,7 @@ def find_damage() -> None:
 
 
 def log(text: str) -> None:
-    """Writes a file about itself and ends well."""
+    """Write a log file and exit successfully."""
     from ciuic_trainer.ipc.rank_env import RankEnv
 
     folder = RankEnv.from_environ(os.environ).log_dir
@@ -242,7 +241,7 @@ def log(text: str) -> None:
 
 
 def log_and_wait(trigger: str) -> None:
-    """Writes a file, and its last line when the trigger appears, while a checkpoint of this pod alone waits for the others."""
+    """Write a checkpoint that cannot be committed, then log a last line and fail when the trigger appears."""
     from ciuic_api.wire.lineage import CheckpointId
     from ciuic_trainer.checkpointing.memory_tier import MemoryTier
     from ciuic_trainer.ipc.rank_env import RankEnv
@@ -261,7 +260,7 @@ def log_and_wait(trigger: str) -> None:
 
 
 def load(stopped_after: str, *_: str) -> None:
-    """Has a worker, as torch's DataLoader does, and a download; minds whether they live when asked to stop."""
+    """Start a data worker and a subprocess, and fail if they do not survive a graceful stop of the rank."""
     import multiprocessing
     import subprocess
 
@@ -286,7 +285,7 @@ def as_a_worker() -> None:
 
 
 def bar(trigger: str) -> None:
-    """A progress bar that moves, and a line of its own when the trigger appears."""
+    """Redraw a progress bar until the trigger file appears, then print a full line."""
     while not Path(trigger).exists():
         print("\r" + 100 * " " + "\rsteps: 17 %", end="", flush=True)
         time.sleep(TICK_SECONDS)
@@ -295,7 +294,7 @@ def bar(trigger: str) -> None:
 
 
 def profile(trigger: str) -> None:
-    """Leaves a trace when the file appears, and ends well."""
+    """Write a profiler trace when the trigger file appears, then exit successfully."""
     from ciuic_trainer.ipc.messages import ProfileWritten, Sender
     from ciuic_trainer.ipc.rank_env import RankEnv
 
@@ -307,13 +306,13 @@ def profile(trigger: str) -> None:
 
 
 def meet() -> None:
-    """As the first rank: with whoever came before it."""
+    """Accept one connection on the inherited rendezvous socket and print its data."""
     listener = socket.socket(fileno=int(os.environ["CIUIC_RENDEZVOUS_FD"]))
     print(listener.accept()[0].recv(100).decode(), flush=True)
 
 
 def read(trigger: str) -> None:
-    """Much data before its first step, which it makes when the file appears."""
+    """Load data repeatedly, then complete the first step when the trigger file appears."""
     from ciuic_trainer.ipc.progress import Phase, ProgressWriter
     from ciuic_trainer.ipc.rank_env import RankEnv
 

@@ -1,6 +1,4 @@
-"""A rank of the built-in trainer with the pauses of a large job, most of them longer than a step may stand still. It is the
-command of the ranks in `test_long_job`, which says in PAUSE_SECONDS how long they are.
-"""
+"""Run the built-in trainer with the delays of a large job, most of them longer than the step timeout."""
 
 import itertools
 import os
@@ -18,7 +16,7 @@ from ciuic_trainer.train.step import Stepper
 PAUSE_SECONDS = float(os.environ["PAUSE_SECONDS"])
 STEP_SECONDS = float(os.environ["STEP_SECONDS"])
 COMPILES_EVERY_STEPS = 60
-chance = random.Random(int(os.environ["RANK"]))  # each rank has others: they wait for each other
+chance = random.Random(int(os.environ["RANK"]))  # Delays differ by rank, so ranks wait for each other.
 
 
 def slowed(owner: Any, method: str, seconds: Any) -> None:
@@ -32,12 +30,12 @@ def slowed(owner: Any, method: str, seconds: Any) -> None:
 
 
 def uneven() -> float:
-    """Now and then five times as long as usual."""
+    """Return a random step duration in seconds. 2% of steps take five times as long."""
     return chance.uniform(0.2, 1.0) * STEP_SECONDS * (5 if chance.random() < 0.02 else 1)
 
 
 def compiling_now_and_then(make: Any) -> Any:
-    """The first step is compiled, and each that comes COMPILES_EVERY_STEPS later: as a script tells of it."""
+    """Wrap the step function to add a compile phase every COMPILES_EVERY_STEPS steps."""
     made = itertools.count()
 
     def step(stepper: Stepper, *arguments: Any) -> Any:

@@ -1,6 +1,6 @@
-"""`with_packages.py SCRIPT ARGUMENTS`: runs an example's script as the trainer image would. Started by the agent.
+"""Run an example script without compiling DeepSpeed ops, which takes a minute outside the trainer image.
 
-The image has DeepSpeed's operators compiled; here each start of an own script would compile one, for a minute.
+Usage: `with_packages.py SCRIPT ARGUMENTS`.
 """
 
 import runpy

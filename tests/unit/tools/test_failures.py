@@ -1,4 +1,4 @@
-"""What `make failures` keeps of a run that was broken off, and what its table says was done."""
+"""Test how the fault matrix resumes and how it renders its table."""
 
 from typing import Any
 
@@ -24,8 +24,8 @@ KILLED: dict[str, Any] = {
 MADE = {"commit": "c", "code": "a b", "date": "d", "machine": "m"}
 
 
-def test_a_run_goes_on_and_a_class_is_measured_anew_when_the_code_changed() -> None:
-    """Until then its row stays."""
+def test_measurements_resume_until_the_code_changes() -> None:
+    """Old results are kept until the fault is measured again."""
     record: Record = {}
     for code in ("a b", "a b", "a c"):
         left = [case.name for case in to_do(record, code, {"kill", "exit"})]
@@ -35,7 +35,7 @@ def test_a_run_goes_on_and_a_class_is_measured_anew_when_the_code_changed() -> N
     assert record["kill"] == MADE | {"code": "a c", "injections": [KILLED]}
 
 
-def test_the_table_says_what_was_done() -> None:
+def test_table_shows_recovery_action() -> None:
     record: Record = {}
     for one in (KILLED, KILLED | {"failure": "delete-pod", "replaced": 1}):
         add(record, Injection(**one), MADE)
@@ -46,14 +46,14 @@ def test_the_table_says_what_was_done() -> None:
 
 
 def cells(**changes: Any) -> dict[str, str]:
-    """Of the row of one injection, by column."""
+    """Return the table cells for one injection, by column name."""
     record: Record = {}
     add(record, Injection(**(KILLED | changes)), MADE)
     head, _, row = (line.strip("| ").split(" | ") for line in table(record).splitlines())
     return dict(zip(head, row, strict=True))
 
 
-def test_the_next_step_has_a_target_where_a_rank_was_killed() -> None:
+def test_next_step_target_applies_to_killed_ranks() -> None:
     assert cells(next_step=2.9)["target"] == "met"
     assert cells(next_step=3.1)["target"] == "missed: next step within 3 s from memory"
     assert cells(next_step=3.1, tier=Tier.S3)["target"] == "met"
@@ -61,7 +61,7 @@ def test_the_next_step_has_a_target_where_a_rank_was_killed() -> None:
     assert cells(next_step=9.0, failure="delete-pod", replaced=1)["target"] == "met"
 
 
-def test_a_restart_for_a_trouble_of_the_site_is_wrong() -> None:
+def test_restart_during_outage_misses_target() -> None:
     trouble = {"failure": "api-server", "reason": "", "hurt": None, "blamed": None, "tier": ""}
     assert (row := cells(**trouble))["action"] == "nothing restarted" and row["target"] == "met"
     assert (row := cells(**trouble, wrong=1))["action"] == "restarted" and row["target"] == "missed: no wrong action"

@@ -1,4 +1,4 @@
-"""The long tests, broken off and begun again."""
+"""Test that an interrupted soak run resumes."""
 
 import os
 import subprocess
@@ -12,11 +12,11 @@ from pathlib import Path
 
 def test_first(): pass
 
-def test_second(): assert Path(__file__).with_name("mended").exists()
+def test_second(): assert Path(__file__).with_name("fixed").exists()
 """
 
 
-def test_what_has_passed_is_left_out_until_all_have(tmp_path: Path) -> None:
+def test_passed_tests_are_skipped_until_all_pass(tmp_path: Path) -> None:
     (tmp_path / "test_both.py").write_text(TESTS)
 
     def run() -> str:
@@ -37,6 +37,6 @@ def test_what_has_passed_is_left_out_until_all_have(tmp_path: Path) -> None:
 
     assert run() == "1 failed, 1 passed"
     assert run() == "1 failed, 1 deselected"
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     assert run() == "1 passed, 1 deselected"
     assert run() == "2 passed"
