@@ -1,6 +1,6 @@
-"""`make bench`: figures of docs/benchmarks.md, measured on the local cluster, which `make test` or `make demo` leaves up.
+"""Measure recovery, startup and planner times, and update docs/benchmarks.md.
 
-Writes them with date, machine and commit. KILLS (20) says how many recoveries of each kind are timed.
+This needs the local cluster from `make test` or `make demo`. KILLS sets the number of recoveries per tier (default 20).
 """
 
 import json
@@ -52,7 +52,7 @@ def kubectl(*args: str, stdin: str | dict[str, Any] | None = None, check: bool =
 
 
 def seconds_of_plans() -> list[float]:
-    tune_garbage_collector()  # as the operator does, before it knows of any pod
+    tune_garbage_collector()  # The operator also does this before it loads any pods.
     pods = tuple(builders.pod(slot) for slot in range(PODS))
     reports = {slot: builders.trains(slot) for slot in range(PODS)}
     taken = []
@@ -65,7 +65,7 @@ def seconds_of_plans() -> list[float]:
 
 
 def records(job: jobs.TrainingJob, kind: str, attempt: int) -> list[dict[str, Any]]:
-    """Rank 0's JSON log lines of one kind and attempt, oldest first."""
+    """Return rank 0's log records of one kind and attempt, oldest first."""
     text = kubectl("logs", job.pod_name(0), "-n", job.namespace, "-c", "trainer", check=False).stdout
     found = []
     for line in text.splitlines():
@@ -77,7 +77,7 @@ def records(job: jobs.TrainingJob, kind: str, attempt: int) -> list[dict[str, An
 
 
 def start_parts(namespace: str) -> dict[str, float]:
-    """Seconds from `kubectl apply` to the first completed step, and what they went into."""
+    """Measure each stage from `kubectl apply` to the first completed step, in seconds."""
     job = jobs.TrainingJob(kubectl, namespace, "start", {})
     applied = time.time()
     kubectl(
@@ -100,7 +100,7 @@ def start_parts(namespace: str) -> dict[str, float]:
         "agent, directive, import": imported - container,
         "init (process group, engine)": begun["time"] - imported,
         "first step": first["time"] - begun["time"],
-        "all": first["time"] - applied,
+        "total": first["time"] - applied,
     }
 
 
@@ -109,7 +109,7 @@ def moment(text: str) -> float:
 
 
 def recoveries(job: jobs.TrainingJob, tier: str, tell: Callable[[], None]) -> list[float]:
-    """Seconds from SIGKILL of slot 1's rank to the next completed step, again and again."""
+    """Repeatedly kill slot 1's rank and return the seconds until the next completed step."""
     wipe = tier == "S3"
     taken = []
     for _ in range(KILLS):
@@ -125,7 +125,7 @@ def recoveries(job: jobs.TrainingJob, tier: str, tell: Callable[[], None]) -> li
 
 
 def must_have_come_from(job: jobs.TrainingJob, tier: str) -> None:
-    """A recovery from another tier than is timed would be a figure of something else."""
+    """Verify that the job restored from the tier that is being measured."""
     restored = job.status()["checkpoints"]["restored"]
     said = f"(checkpoint {restored['step']}.a{restored['attempt']}, from {tier})"
     jobs.wait_until(f"an event that says {said}", lambda: any(said in note for _, note in job.events()), job.describe)
@@ -150,33 +150,35 @@ def report(plans: list[float], starts: list[dict[str, float]], memory: list[floa
     parts = "\n".join(
         f"| {part} | " + " | ".join(f"{start[part]:.2f}" for start in starts) + " |" for part in starts[0]
     )
-    head = "| what | n | p50 | p95 | least | most |\n| --- | --- | --- | --- | --- | --- |"
+    head = "| measurement | n | p50 | p95 | min | max |\n| --- | --- | --- | --- | --- | --- |"
     return f"""# Benchmarks
 
-Made by `make bench` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on one machine that was the cluster,
-the store and both ranks at once: {machine()}. No GPU: nothing here says how fast a GPU trains.
+Measured with `make bench` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}.
+One machine ran the cluster, S3 and both ranks: {machine()}.
+It had no GPU, so these results do not show GPU training speed.
 
 ## From a fault to the next completed step
 
-The tiny model on two pods, ZeRO-3 over gloo, one rank killed by SIGKILL. Seconds on the clock of the machine, from just
-before the signal to the time in rank 0's log line of the first completed step of the next attempt. In both rows the pods
-stay. "From S3": the memory copies of both pods are emptied just before, so that the shards are read from the store.
+The tiny model trains on two pods with ZeRO-3 over Gloo, and one rank receives SIGKILL. The table shows the seconds
+from the signal until rank 0 logs the first step of the next attempt. No pod is replaced. For the S3 row, the snapshots
+of both pods are erased just before the signal.
 
 {head}
-{row("killed, goes on from memory", memory)}
-{row("killed, goes on from S3", s3)}
+{row("restore from memory", memory)}
+{row("restore from S3", s3)}
 
 ## From `kubectl apply` to the first completed step
 
-Seconds, {STARTS} starts with images present. Kubernetes tells scheduling and container start in whole seconds.
+The table shows {STARTS} starts in seconds, with the images already on the node. Kubernetes reports scheduling and
+container start times in whole seconds, so a stage can appear negative.
 
-| part | {" | ".join(str(number + 1) for number in range(STARTS))} |
+| stage | {" | ".join(str(number + 1) for number in range(STARTS))} |
 | --- | {" | ".join("---" for _ in starts)} |
 {parts}
 
 ## One pass of the planner
 
-Milliseconds for a healthy job of {PODS} pods, directives included.
+The table shows the milliseconds to plan a healthy job with {PODS} pods, including directives.
 
 {head}
 {row("planner.plan", plans, 1000)}

@@ -1,7 +1,7 @@
-"""`python -m tests.benchmarks.checkpoint_costs`: what checkpoints cost, on a machine with nothing else to do and the local cluster built.
+"""Measure checkpoint costs and update docs/benchmarks.md.
 
-Two ranks train a model of more than 100 million parameters and copy it into memory every ten steps. One of their shards then
-goes to a local S3 server and comes back, and DeepSpeed saves and loads the same state. Writes its part of docs/benchmarks.md.
+Two ranks train a model with over 100 million parameters. Snapshots, restores and transfers are compared with DeepSpeed
+and boto3. This needs an idle machine and the local cluster's binaries.
 """
 
 import asyncio
@@ -48,23 +48,22 @@ from tests.support.processes.runs import PREFIX
 from tests.support.processes.s3_server import Gateway
 
 ROUNDS = 6
-"""Of which the least and the most have the median between them at 97 %."""
+"""With six samples, the range from minimum to maximum is a 97% confidence interval for the median."""
 UPLOADS = 24
-"""Of each kind, in turns: a single one may take half as long again as another."""
+"""Uploads need more samples because their durations vary by up to 50%."""
 EVERY_STEPS = 10
 STEPS = EVERY_STEPS * ROUNDS + 1
-"""The copy after the last step is waited for until it is complete, so it is none of those that are measured."""
+"""The final snapshot is synchronous, so an extra step keeps it out of the measurements."""
 VOCABULARY = 1024
 LARGE = {"hiddenSize": 768, "numHiddenLayers": 10, "moeIntermediateSize": 640}
-TOKEN = "of this measurement"
+TOKEN = "benchmark-token"
 
 
-# --- in the ranks -----------------------------------------------------------------------------------------------------
+# Patches that run in the ranks
 
 
 def deepspeed_saves_too(folder: Path) -> None:
-    """And the memory for copies has been written to before, as in a job that has run for a while: the kernel gives pages away
-    when they are first used."""
+    """Also time DeepSpeed's save, and touch the snapshot buffers first to exclude initial page faults."""
     checkpoints = importlib.import_module("ciuic_trainer.train.checkpoints.manager").CheckpointManager
     begin, ours = checkpoints.__init__, checkpoints.save
 
@@ -99,7 +98,7 @@ def deepspeed_loads_too(folder: Path) -> None:
     checkpoints.restore = restore
 
 
-# --- the ways of a shard ------------------------------------------------------------------------------------------------
+# Shard transfers
 
 
 def timed(action: Callable[[], object]) -> float:
@@ -109,7 +108,7 @@ def timed(action: Callable[[], object]) -> float:
 
 
 def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
-    """As `ciuic_trainer.agent.checkpoints.uploader` does it: read, checked, sent."""
+    """Read, verify and upload a shard in the same way as the agent."""
     pinned, payload = tier.open_verified(checkpoint)
     with pinned:
         record = ShardRecord(
@@ -125,7 +124,7 @@ def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: C
 
 @contextmanager
 def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
-    """An agent's listener, and the memory that it gives away."""
+    """Run a peer server and yield its listener and the memory tier that it serves."""
     config = agent_config(nodes=WORLD, memory_peers=1)
     launch = Launcher(config, {}, folder / "memory", folder / "scratch")
     loop = asyncio.new_event_loop()
@@ -145,7 +144,7 @@ def neighbour(folder: Path) -> Iterator[tuple[Listener, MemoryTier]]:
 
 
 def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, list[float]]:
-    """Seconds of each way that the shard of rank 0 can go, by its name."""
+    """Time the transfers of rank 0's shard and return the seconds by transfer type."""
     s3 = Gateway(folder)
     s3.start()
     os.environ |= s3.environment()
@@ -156,17 +155,17 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
         data = bytes(payload)
         payload.release()
     try:
-        taken: dict[str, list[float]] = {name: [] for name in ("upload", "raw upload", "S3", "neighbour")}
+        taken: dict[str, list[float]] = {name: [] for name in ("upload", "raw upload", "S3", "peer")}
         for _ in range(UPLOADS):
             taken["upload"].append(timed(lambda: upload(run, job.tier(0), 0, checkpoint)))
             taken["raw upload"].append(timed(lambda: raw.upload_fileobj(io.BytesIO(data), s3.bucket, "raw")))
         upload(run, job.tier(1), 1, checkpoint)
         assert run.commit(checkpoint, (Attempt(attempt=1),)) == []
-        with neighbour(job.folder / "neighbour") as (listener, kept):
+        with neighbour(job.folder / "peer") as (listener, kept):
             pod_tier.fetch_checkpoint({0: kept}, checkpoint, run, lambda: True)
             beside = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
             for _ in range(ROUNDS):
-                for name, how in (("S3", None), ("neighbour", beside)):
+                for name, how in (("S3", None), ("peer", beside)):
                     tier = MemoryTier(job.folder / "fetched", 0, WORLD)
                     taken[name].append(
                         timed(partial(pod_tier.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
@@ -177,7 +176,7 @@ def ways(job: ranks.Job, folder: Path, checkpoint: CheckpointId) -> dict[str, li
     return taken
 
 
-# --- the report ---------------------------------------------------------------------------------------------------------
+# Report
 
 
 def middle(values: list[float]) -> str:
@@ -200,26 +199,29 @@ def report(body: Training, first: ranks.Attempt, second: ranks.Attempt, taken: d
     tokens = WORLD * body.get_micro_batch_size() * body.get_micro_steps() * body.get_sequence_length()
     return f"""## Checkpoints
 
-Made by `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}: {machine()}. Two ranks on this
-machine, ZeRO-3, {start["parameters"] / 1e6:.0f} million parameters, {megabytes:.0f} MB a rank; steps take
-{statistics.median(steps):.1f} s, for {tokens:,} tokens. The S3 server runs beside them. Seconds; medians of {ROUNDS}, of uploads
-{UPLOADS}, with the least and the most, between which the median of any number would lie at 97 %; parts are ratios of sums, with the
-bounds within which they lie at 95 %. Copies in memory are made every {EVERY_STEPS} steps.
-The memory for them has been written to before, as in a job that has run for a while.
+Measured with `python -m tests.benchmarks.checkpoint_costs` on {datetime.now(UTC):%Y-%m-%d},
+commit {commit()}: {machine()}.
 
-Restoring takes longer than DeepSpeed's, because checksum and digests of what comes back are compared with what was saved.
+Two ranks train {start["parameters"] / 1e6:.0f} million parameters with ZeRO-3 ({megabytes:.0f} MB per rank).
+A step of {tokens:,} tokens takes {statistics.median(steps):.1f} s. The S3 server runs on the same machine.
+Snapshots are written every {EVERY_STEPS} steps to buffers that are already paged in, as in a long-running job.
 
-| what | |
+Times are medians in seconds of {ROUNDS} samples ({UPLOADS} for uploads). The parentheses show the minimum and maximum,
+which contain the true median with at least 97% confidence. Percentages are ratios of sums with 95% confidence intervals.
+
+A restore is slower than DeepSpeed's because it verifies checksums and digests.
+
+| measurement | result |
 | --- | --- |
-| training stands still for a copy in memory | {middle(stalls)} |
-| the same as a part of training, with a copy every {EVERY_STEPS} steps | {part(stalls, between, ".2%")} |
-| a rank takes its state out of memory | {middle(seconds(second, "restore"))} |
-| before that, where it is not in this pod's memory: from the neighbour's | {middle(taken["neighbour"])} |
-| or from S3 | {middle(taken["S3"])} |
-| DeepSpeed's own `load_checkpoint` of the same state, from memory too | {middle(seconds(second, "deepspeed-load"))} |
-| DeepSpeed's own `save_checkpoint`, into memory | {middle(seconds(first, "deepspeed-save"))} |
-| a shard is checked and uploaded | {middle(taken["upload"])} |
-| its speed as a part of boto3's `upload_fileobj`, which checks nothing | {part(taken["raw upload"], taken["upload"], ".0%")} |
+| training pause per snapshot | {middle(stalls)} |
+| overhead with a snapshot every {EVERY_STEPS} steps | {part(stalls, between, ".2%")} |
+| restore from a local snapshot | {middle(seconds(second, "restore"))} |
+| additional time to fetch the shard from a peer | {middle(taken["peer"])} |
+| additional time to fetch the shard from S3 | {middle(taken["S3"])} |
+| DeepSpeed `load_checkpoint` from memory | {middle(seconds(second, "deepspeed-load"))} |
+| DeepSpeed `save_checkpoint` to memory | {middle(seconds(first, "deepspeed-save"))} |
+| verify and upload a shard | {middle(taken["upload"])} |
+| upload speed relative to unverified boto3 `upload_fileobj` | {part(taken["raw upload"], taken["upload"], ".0%")} |
 """
 
 

@@ -1,4 +1,4 @@
-"""Python's own manual as token shards: half a megabyte of English that every Python brings. For tools that measure the trainer."""
+"""A benchmark corpus made from the 0.5 MB of English documentation that ships with Python."""
 
 import pydoc_data.topics
 from pathlib import Path
@@ -7,7 +7,7 @@ from ciuic_trainer.commands.tokenize import Options, tokenize
 
 
 def tokens(folder: Path, vocabulary: int) -> Path:
-    """Where they are."""
+    """Tokenize the corpus and return the directory of its shards."""
     text = folder / "manual.txt"
     text.write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([text], folder / "tokens", Options(vocabulary=vocabulary))

@@ -1,7 +1,6 @@
-"""`python -m tests.benchmarks.data_loading`: how fast the trainer reads token shards, beside torch's DataLoader on the same ones.
+"""Compare the trainer's data loading with PyTorch's DataLoader and update docs/benchmarks.md.
 
-Both read batches of 4 samples in random order, take turns, and are measured in seconds of the processor, so that a busy machine
-disturbs little. Writes its part of docs/benchmarks.md.
+The readers alternate and are measured in CPU time to reduce the effect of other load.
 """
 
 import tempfile
@@ -23,14 +22,14 @@ from tests.support import benchmark_report
 
 BATCH = 4
 LENGTH = 64
-"""Tokens of a sample."""
+"""The sequence length in tokens."""
 TURNS = 15
 SECONDS = 0.5
-"""Of each turn."""
+"""The CPU time of each measurement."""
 
 
 class Samples(Dataset[torch.Tensor]):
-    """As one would write it by hand: a map-style dataset over memory-mapped files."""
+    """A typical map-style dataset over memory-mapped token files."""
 
     def __init__(self, folder: Path, length: int) -> None:
         files = LocalFiles(folder)
@@ -84,7 +83,7 @@ def row(name: str, speeds: list[float], ours: list[float]) -> str:
 def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = corpus.tokens(Path(name), 1024)
-        readers = {"this trainer": ours(folder, LENGTH), "torch's DataLoader": theirs(folder, LENGTH)}
+        readers = {"this trainer": ours(folder, LENGTH), "PyTorch DataLoader": theirs(folder, LENGTH)}
         speeds: dict[str, list[float]] = {name: [] for name in readers}
         for _ in range(TURNS):
             for reader, batches in readers.items():
@@ -93,10 +92,11 @@ def main() -> None:
     rows = "\n".join(row(name, found, first) for name, found in speeds.items())
     written = f"""## Reading token shards
 
-Made by `python -m tests.benchmarks.data_loading` on {datetime.now(UTC):%Y-%m-%d}, commit {benchmark_report.commit()}: {benchmark_report.machine()}. Batches of
-{BATCH} samples of {LENGTH} tokens in random order. Mean of {TURNS} turns, and in brackets where it lies at 95 %.
+Measured with `python -m tests.benchmarks.data_loading` on {datetime.now(UTC):%Y-%m-%d},
+commit {benchmark_report.commit()}: {benchmark_report.machine()}.
+Each batch has {BATCH} random samples of {LENGTH} tokens. Results are means of {TURNS} rounds with 95% confidence intervals.
 
-| reader | millions of tokens per second of one core | times ours |
+| reader | million tokens per CPU second | relative to this trainer |
 | --- | --- | --- |
 {rows}
 """

@@ -1,8 +1,7 @@
-"""`python -m tests.benchmarks.large_job [PODS]`: a job of 1,000 pods is created, loses a rank, and loses 30 pods at once; then as many jobs
-of one pod run side by side.
+"""Measure the operator with one large job and with many small jobs, and update docs/benchmarks.md.
 
-The local cluster's API server, scheduler and controllers are the real ones, and so is the operator in its pod. kwok pretends
-nodes and kubelets; agents are pretended here, each with its pod's token. The figures go into docs/benchmarks.md.
+Usage: `python -m tests.benchmarks.large_job [PODS]` (default 1,000). The control plane and the operator are real. Nodes
+are simulated by kwok, and agents by this process.
 """
 
 import asyncio
@@ -42,22 +41,22 @@ from tests.support.cluster.faults import operator_pid
 
 KWOK = go_build.Target("kwok", "0.8.0", ("sigs.k8s.io/kwok/cmd/kwok",))
 STAGES = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
-"""Of kwok's own source: what its nodes and pods do."""
+"""These stage definitions from kwok's source control its nodes and pods."""
 NODES = 50
 PRETENDED = {"kwok.x-k8s.io/node": "fake"}
 LOST = 30
 TRAINED_SECONDS = 60.0
-"""By many jobs, while the operator is looked at."""
+"""The operator's CPU usage is measured for this long while the small jobs train."""
 NAME = NAMESPACE = "large"
 OPERATOR = "deepseekjob"
-"""Its service account, and the name under which the API server counts its requests."""
+"""The name of the operator's service account and of the FlowSchema that counts its requests."""
 SYSTEM = "deepseekjob-system"
 HUB = f"{OPERATOR}-hub.{SYSTEM}.svc"
 PATIENCE_SECONDS = 1200.0
 
 
 class PretendedAgent:
-    """Does at once what it is told."""
+    """A fake agent that follows directives immediately."""
 
     def __init__(self, pod: Any, token: Path) -> None:
         environment = {one.name: one.value for one in pod.spec.containers[0].env}
@@ -70,7 +69,7 @@ class PretendedAgent:
         self.task = asyncio.create_task(self._client.run())
 
     def fail(self) -> None:
-        """Its rank is killed."""
+        """Report that the rank was killed."""
         self._fails = True
         self._client.request_report()
 
@@ -93,19 +92,19 @@ class PretendedAgent:
 
 
 class Pods:
-    """All there are, with their agents; a thread watches them."""
+    """Watches the namespace and runs a fake agent for each pod."""
 
     def __init__(self, tokens: Path) -> None:
         self._tokens = tokens
         self._core = client.CoreV1Api()
         self._starting: set[asyncio.Task[None]] = set()
         self.created: set[str] = set()
-        """UIDs."""
+        """The UIDs of all pods seen so far."""
         self.agents: dict[str, PretendedAgent] = {}
-        """By UID."""
+        """The running agents by pod UID."""
 
     async def follow(self) -> None:
-        """Until it is cancelled."""
+        """Process pod events until canceled."""
         loop, arrived = asyncio.get_running_loop(), asyncio.Queue[tuple[str, Any]]()
         stream = watch.Watch()
 
@@ -119,10 +118,10 @@ class Pods:
                             return
                         loop.call_soon_threadsafe(arrived.put_nowait, (event["type"], event["object"]))
                     return
-                except ProtocolError:  # the server ends the watch of one that falls behind
+                except ProtocolError:  # The server closes watches that fall behind.
                     pass
 
-        threading.Thread(target=read, daemon=True).start()  # nobody waits for it: it may never hear anything more
+        threading.Thread(target=read, daemon=True).start()  # Not joined, because the watch may block forever.
         try:
             while True:
                 self._learn(*await arrived.get())
@@ -144,7 +143,7 @@ class Pods:
             starting.add_done_callback(self._starting.discard)
 
     async def _start(self, pod: Any) -> None:
-        """With a token that is bound to the pod: a pretended kubelet mounts none."""
+        """Request a pod-bound token, which kwok does not mount, and start the pod's agent."""
         about = pod.metadata
         owner = about.owner_references[0]
         body = client.AuthenticationV1TokenRequest(
@@ -168,7 +167,7 @@ class Stage:
     what: str
     seconds: float
     calls: int
-    """Requests of the operator to the API server."""
+    """The number of API requests that the operator made."""
 
 
 async def measure(pods: int) -> list[Stage]:
@@ -196,44 +195,44 @@ async def measure(pods: int) -> list[Stage]:
         body = jobs.script(NAME, "pass", nodes=pods, podTemplate={"spec": selector})
         kubectl("apply", "-n", NAMESPACE, "-f", "-", stdin=body)
         await stage(f"apply to {pods} pods created", lambda: len(seen.created) == pods)
-        await stage("from there until all ranks are told to run", lambda: run(1))
+        await stage("then until all ranks are started", lambda: run(1))
         next(iter(seen.agents.values())).fail()
-        await stage("a rank dies: until all run again", lambda: run(2))
+        await stage("rank failure to all ranks restarted", lambda: run(2))
         lost, known = kubectl("get", "pods", "-n", NAMESPACE, "-o", "name").stdout.split()[:LOST], len(seen.created)
         by_force = ("delete", "-n", NAMESPACE, *lost, "--grace-period=0", "--force", "--wait=false")
         losing = asyncio.create_task(asyncio.to_thread(kubectl, *by_force))
         await stage(
-            f"{LOST} pods are deleted by force: until all are created anew", lambda: len(seen.created) == known + LOST
+            f"{LOST} pods are deleted by force: until all are recreated", lambda: len(seen.created) == known + LOST
         )
         await losing
-        await stage("from there until all run again", lambda: run(3))
+        await stage("then until all ranks are restarted", lambda: run(3))
 
         await asyncio.to_thread(kubectl, "delete", "dsj", NAME, "-n", NAMESPACE)
-        await stage("it is deleted: until its pods are gone", lambda: not seen.agents)
+        await stage("job deletion to all pods removed", lambda: not seen.agents)
         many = [
             jobs.script(f"{NAME}-{number}", "pass", nodes=1, podTemplate={"spec": selector}) for number in range(pods)
         ]
         creating = asyncio.create_task(
             asyncio.to_thread(kubectl, "create", "-n", NAMESPACE, "-f", "-", stdin=yaml.safe_dump_all(many))
         )
-        await stage(f"{pods} jobs of one pod are created: until all run", lambda: run(1))
+        await stage(f"{pods} single-pod jobs: creation to all running", lambda: run(1))
         await creating
         until, before = time.monotonic() + TRAINED_SECONDS, operator_seconds()
-        await stage(f"{TRAINED_SECONDS:.0f} s of their training", lambda: time.monotonic() > until)
+        await stage(f"{TRAINED_SECONDS:.0f} s of training in those jobs", lambda: time.monotonic() > until)
         share = (operator_seconds() - before) / TRAINED_SECONDS
-        found[-1] = replace(found[-1], what=f"{found[-1].what}, for which the operator takes {share:.0%} of a core")
+        found[-1] = replace(found[-1], what=f"{found[-1].what}, with the operator using {share:.0%} of a core")
         following.cancel()
     return found
 
 
 def operator_seconds() -> float:
-    """Of a core, so far."""
+    """Return the operator's total CPU time in seconds."""
     fields = Path(f"/proc/{operator_pid()}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def requests() -> int:
-    """Of the operator, so far."""
+    """Return the operator's total number of API requests."""
     text = kubectl("get", "--raw", "/metrics").stdout
     counted = re.findall(
         rf'^apiserver_flowcontrol_dispatched_requests_total{{flow_schema="{OPERATOR}".*}} (\S+)$', text, re.MULTILINE
@@ -275,7 +274,7 @@ def pretended_nodes() -> Iterator[None]:
         {
             "apiVersion": "v1",
             "kind": "Node",
-            "metadata": {"name": f"pretended-{number}", "labels": PRETENDED, "annotations": PRETENDED},
+            "metadata": {"name": f"fake-{number}", "labels": PRETENDED, "annotations": PRETENDED},
         }
         for number in range(NODES)
     ]
@@ -305,11 +304,12 @@ def section(pods: int, stages: list[Stage]) -> str:
     rows = "\n".join(f"| {one.what} | {one.seconds:.1f} s | {one.calls} | {one.calls / pods:.2f} |" for one in stages)
     return f"""## One large job
 
-Made by `python -m tests.benchmarks.large_job {pods}` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()},
-where everything runs: a job of {pods} pods on {NODES} nodes that kwok pretends. API server, scheduler, controllers and operator are
-the real ones; agents are pretended, and connect with their pods' tokens.
+Measured with `python -m tests.benchmarks.large_job {pods}` on {datetime.now(UTC):%Y-%m-%d},
+commit {commit()}, on {machine()}.
+The job has {pods} pods on {NODES} nodes simulated by kwok. The API server, scheduler, controllers and operator are real
+and run on the same machine. Fake agents connect with their pods' tokens.
 
-| what | time | the operator's requests to the API server | for each pod |
+| measurement | time | operator API requests | requests per pod |
 | --- | --- | --- | --- |
 {rows}
 """
@@ -325,7 +325,7 @@ def main() -> None:
     kubectl("apply", "-f", "-", stdin=FLOW)
     address = kubectl("get", "service", f"{OPERATOR}-hub", "-n", SYSTEM, "-o", "jsonpath={.spec.clusterIP}").stdout
     resolve = socket.getaddrinfo
-    # The hub's certificate is for its name in the cluster, which this machine does not resolve.
+    # The agent server's certificate is for its Service name, which the host cannot resolve.
     socket.getaddrinfo = lambda host, *rest, **more: resolve(address if host == HUB else host, *rest, **more)
     with pretended_nodes():
         kubectl("create", "namespace", NAMESPACE)

@@ -1,4 +1,4 @@
-"""`python -m tests.benchmarks.memory_growth`: by how much the memory of a rank grows in 5,000 steps. Writes its part of docs/benchmarks.md."""
+"""Measure a rank's memory growth over 5,000 steps and update docs/benchmarks.md."""
 
 import itertools
 import statistics
@@ -19,11 +19,11 @@ EVERY_STEPS = 10
 STEPS, SETTLED_STEPS = 5000, 500
 NORMAL_95 = 1.96
 STRETCH_STEPS = 100
-"""With as many copies and evaluations in each."""
+"""Every window of this many steps contains the same number of snapshots and evaluations."""
 
 
 def resident_bytes(pid: int) -> int:
-    """0 once it has ended."""
+    """Return a process's resident memory in bytes, or 0 if it has exited."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:
@@ -32,7 +32,7 @@ def resident_bytes(pid: int) -> int:
 
 
 def growth(seen: dict[int, int]) -> tuple[float, float, float]:
-    """Bytes a step, with the bounds at 95 %, from the memory after each: a line through the means of stretches."""
+    """Fit a line to windowed memory means and return the bytes per step with 95% confidence bounds."""
     stretches = [
         list(steps) for _, steps in itertools.groupby(sorted(seen), key=lambda step: (step - 1) // STRETCH_STEPS)
     ]
@@ -43,7 +43,7 @@ def growth(seen: dict[int, int]) -> tuple[float, float, float]:
 
 
 def main() -> None:
-    processes.disable_transparent_huge_pages()  # as an agent does, unless its job says otherwise
+    processes.disable_transparent_huge_pages()  # This is the agent's default.
     seen: dict[int, int] = {}
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name, Progress() as progress:
         folder, task = Path(name), progress.add_task("training", total=STEPS)
@@ -61,12 +61,13 @@ def main() -> None:
     mean, low, high = growth(seen)
     written = f"""## Memory over {STEPS:,} steps
 
-Made by `python -m tests.benchmarks.memory_growth` on {datetime.now(UTC):%Y-%m-%d}, commit {benchmark_report.commit()}:
-{benchmark_report.machine()}. The tiny model on {WORLD} ranks, with a copy in memory every {EVERY_STEPS} steps, and evaluated as
-often as jobs are by default.
+Measured with `python -m tests.benchmarks.memory_growth` on {datetime.now(UTC):%Y-%m-%d},
+commit {benchmark_report.commit()}:
+{benchmark_report.machine()}.
+The tiny model trains on {WORLD} ranks with a snapshot every {EVERY_STEPS} steps and the default evaluation interval.
 
-From step {SETTLED_STEPS} on the memory of rank 0 grows by {mean:.0f} bytes a step ({low:.0f} to {high:.0f} at 95 %): {len(seen):,}
-looks, from {min(seen.values()) / 2**20:.0f} to {max(seen.values()) / 2**20:.0f} MiB.
+After step {SETTLED_STEPS}, rank 0's memory changes by {mean:.0f} bytes per step (95% confidence interval: {low:.0f} to {high:.0f}).
+The {len(seen):,} samples range from {min(seen.values()) / 2**20:.0f} to {max(seen.values()) / 2**20:.0f} MiB.
 """
     benchmark_report.write(written)
     print(written)

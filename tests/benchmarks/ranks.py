@@ -1,4 +1,4 @@
-"""Ranks of the trainer without a cluster, for tools that measure it."""
+"""Helpers for benchmarks that run the trainer without a cluster."""
 
 import time
 from collections.abc import Callable
@@ -16,7 +16,7 @@ def training(data: Path, steps: int, **more: Any) -> dict[str, Any]:
 
 
 def wait(attempt: Attempt, tell: Callable[[int], None] = lambda step: None) -> None:
-    """Until the ranks have ended, however long it takes. `tell` hears of the steps of rank 0."""
+    """Wait without a timeout for all ranks to exit, passing rank 0's current step to the callback."""
     reader = ProgressReader(attempt.envs[0].progress_file)
     while any(process.is_alive() for process in attempt.processes):
         seen = reader.read()

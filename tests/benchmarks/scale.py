@@ -1,7 +1,7 @@
-"""What one operator process needs for many agents: `python -m tests.benchmarks.scale [AGENTS]`, 10000 by default.
+"""Measure the cost of many agents on one operator and update docs/benchmarks.md.
 
-The real hub, gate and planner, and agents pretended in processes of their own, over real WebSockets with TLS on loopback.
-Nothing is written to an API server. The figures go into docs/benchmarks.md, where `make bench` leaves them.
+Usage: `python -m tests.benchmarks.scale [AGENTS]` (default 10,000). Fake agents connect over TLS on loopback to the
+real agent server, authenticator and planner. There is no API server.
 """
 
 import asyncio
@@ -40,21 +40,21 @@ from tests.support.kube_objects import pod_token
 
 T = TypeVar("T")
 PODS = 10
-"""Of each job."""
+"""The number of pods per job."""
 CLIENTS = 2
-"""Processes that pretend agents."""
+"""The number of processes that run fake agents."""
 CONNECTING_AT_ONCE = 32
 LOOK_SECONDS = 5.0
-"""Between two looks at a job that trains."""
+"""The interval between reconciles of a healthy job."""
 MEASURED_SECONDS = 30.0
 FAILURES = 100
-"""While it is measured, one after another, each in a job of its own."""
+"""The number of failures injected during the measurement, each in a different job."""
 PING, PONG = b"\x89\x00", b"\x8a\x80\0\0\0\0"
-"""Of the WebSocket layer, with nothing in them."""
+"""Empty WebSocket ping and pong frames."""
 
 
 def name_of(number: int) -> tuple[str, str]:
-    """Job and pod of an agent."""
+    """Return the job name and pod name of an agent."""
     job, slot = f"job{number // PODS}", number % PODS
     return job, f"{job}-{slot}-{slot}"
 
@@ -63,7 +63,7 @@ def name_of(number: int) -> tuple[str, str]:
 
 
 def frame(report: messages.Report, sequence: int) -> bytes:
-    """A whole message of a client; its mask is of zeros, which leaves the text as it is."""
+    """Encode a report as a client WebSocket frame with an all-zero mask."""
     text = messages.encode(msgspec.structs.replace(report, sequence=sequence))
     return struct.pack("!BBH4x", 0x82, 0x80 | 126, len(text)) + text
 
@@ -115,7 +115,7 @@ class PretendedAgent(asyncio.Protocol):
             self.sent_at = 0.0
 
     async def report(self) -> None:
-        """As agents do while nothing changes."""
+        """Send heartbeats at the same intervals as a real agent."""
         await asyncio.sleep(random.random() * messages.REPORT_INTERVAL_SECONDS)
         while True:
             if not self.failed_at:
@@ -134,7 +134,7 @@ class PretendedAgent(asyncio.Protocol):
 
 
 async def pretend(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
-    """Connects all, says so, and reports; the figures are of the time after it is told to measure."""
+    """Connect the agents, wait for the start signal on the pipe, and send back the measured latencies."""
     context = ssl.create_default_context(cadata=authority.decode())
     answers: list[float] = []
     recoveries: list[float] = []
@@ -170,7 +170,7 @@ def client(numbers: range, port: int, authority: bytes, pipe: Connection) -> Non
 
 
 class Operator:
-    """Hub, gate and planner as `assembly` joins them, without an API server."""
+    """The real agent server, authenticator and planner, without an API server."""
 
     def __init__(self, agents: int) -> None:
         names = [name_of(number) for number in range(agents)]
@@ -263,23 +263,24 @@ async def measure(agents: int) -> str:
 
 
 def section(agents: int, share: float, memory: float, answers: list[float], recoveries: list[float]) -> str:
-    load = f"{os.getloadavg()[0]:.0f} processes wanted a core"
+    load = f"{os.getloadavg()[0]:.0f}"
     a_report = 1e6 * share * MEASURED_SECONDS / len(answers)
     rows = [
-        ("CPU of the operator", f"{100 * share:.0f} % of a core, {a_report:.0f} µs a report"),
-        ("reports answered", f"{len(answers) / MEASURED_SECONDS:.0f} a second"),
-        ("memory", f"{memory / 1024:.0f} KiB an agent"),
-        ("from a report to the directive that answers it", _percentiles(answers)),
-        ("from the report of a dead rank to the next attempt's directive", _percentiles(recoveries)),
+        ("operator CPU", f"{100 * share:.0f} % of a core, {a_report:.0f} µs per report"),
+        ("reports answered", f"{len(answers) / MEASURED_SECONDS:.0f} per second"),
+        ("memory", f"{memory / 1024:.0f} KiB per agent"),
+        ("heartbeat round trip", _percentiles(answers)),
+        ("failure report to restart directive", _percentiles(recoveries)),
     ]
     table = "\n".join(f"| {what} | {figure} |" for what, figure in rows)
     return f"""## Many agents on one operator
 
-Made by `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()},
-where {load}: {agents} agents of {agents // PODS} jobs, pretended by {CLIENTS} processes on the same machine, that report as
-real ones do, over TLS. Hub, gate and planner are the real ones; there is no API server.
+Measured with `python -m tests.benchmarks.scale {agents}` on {datetime.now(UTC):%Y-%m-%d},
+commit {commit()}, on {machine()}.
+The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
+that send heartbeats over TLS. The agent server, authenticator and planner are real. There is no API server.
 
-| what | figure |
+| measurement | result |
 | --- | --- |
 {table}
 """
@@ -291,7 +292,7 @@ def _percentiles(seconds: list[float]) -> str:
 
 
 def run(task: Coroutine[Any, Any, T]) -> T:
-    """As the operator does."""
+    """Run a coroutine on uvloop, as the operator does."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(task)
 

@@ -1,7 +1,7 @@
-"""`make rivals`: docs/comparison.md. One script, one cluster; a rank is killed under this operator and under others.
+"""Compare recovery from a killed rank across launchers and write docs/comparison.md.
 
-Wants the local cluster with both images, which `make test` or `make demo` leaves behind. ROUNDS (5) says how
-often each scheme is measured. A round goes through all of them in turn, so that a machine that slows down does so for all.
+This needs the local cluster with both images. Each of the ROUNDS rounds (default 5) measures every launcher, so changes
+in machine speed affect all of them equally.
 """
 
 import os
@@ -27,14 +27,14 @@ from tests.support.cluster import jobs
 
 HERE = Path(__file__).parent
 TABLE = ROOT / "docs" / "comparison.md"
-SHARED = Path("/var/tmp/deepseekjob-rivals")
+SHARED = Path("/var/tmp/deepseekjob-comparison")
 ROUNDS = int(os.environ.get("ROUNDS", "5"))
 STEPS_BEFORE = 13
-"""Completed before the kill: two checkpoints are there, and none is being written."""
+"""The rank is killed after this step, when two checkpoints exist and none is being written."""
 START_SECONDS, PATIENCE_SECONDS = 180.0, 180.0
 SCHEMES = {
     "deepseekjob": "**DeepSeekJob**, `command`",
-    "torchrun": "torchrun, c10d rendezvous, as it comes",
+    "torchrun": "torchrun, c10d rendezvous, default settings",
     "torchrun-own-store": "torchrun with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`",
     "job": "batch/v1 Job with a pod failure policy",
     "jobset-recreate": "JobSet 0.12, `Recreate`",
@@ -47,14 +47,14 @@ SCHEMES = {
 class Step:
     at: float
     life: float
-    """When the process that completed it began."""
+    """The start time of the process that completed the step."""
     number: int
 
 
 @dataclass(frozen=True)
 class Recovery:
     seconds: float | None
-    """From SIGKILL to the next completed step; None: there was none within the patience."""
+    """The time from SIGKILL to the next completed step, or None if recovery timed out."""
     lost_steps: int = 0
 
 
@@ -67,7 +67,7 @@ def steps(scheme: str) -> list[Step]:
 
 
 def measure(scheme: str, namespace: str) -> Recovery:
-    """The scheme anew: so that no earlier failure makes it wait longer."""
+    """Measure one recovery in a new job, so that no backoff from earlier failures applies."""
     shutil.rmtree(SHARED / scheme, ignore_errors=True)
     manifest = str(HERE / "manifests" / f"{scheme}.yaml")
     kubectl("apply", "-n", namespace, "-f", manifest)
@@ -95,8 +95,8 @@ def measure(scheme: str, namespace: str) -> Recovery:
 
 
 def kill(rank: int) -> float:
-    """From the node, as the kernel would when memory is short."""
-    named = [path for path in Path("/proc").glob("[0-9]*/comm") if _read(path) == f"rival-{rank}"]
+    """Send SIGKILL to a rank from the host and return the time of the signal."""
+    named = [path for path in Path("/proc").glob("[0-9]*/comm") if _read(path) == f"baseline-{rank}"]
     (process,) = {int(path.parent.name) for path in named}
     now = time.time()
     os.kill(process, signal.SIGKILL)
@@ -121,7 +121,7 @@ def describe(namespace: str) -> str:
 
 
 def hopeless(taken: list[Recovery]) -> bool:
-    """Two tries of two without a step: more of them would only take time."""
+    """Return whether the first two measurements both timed out."""
     return len(taken) == 2 and all(one.seconds is None for one in taken)
 
 
@@ -130,19 +130,20 @@ def report(found: dict[str, list[Recovery]]) -> str:
     rows = [row(SCHEMES[scheme], taken, ours) for scheme, taken in found.items()]
     return f"""# Comparison
 
-Made by `make rivals` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on one machine that was the cluster and
-both ranks at once: {machine()}. No GPU.
+Measured with `make comparison` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}.
+One machine without a GPU ran the cluster and both ranks: {machine()}.
 
-From SIGKILL of one of two ranks to the next completed step. The same script everywhere, an ordinary DeepSpeed ZeRO-3 loop that
-saves every 5 steps into a shared folder ([train.py](../tests/benchmarks/comparison/train.py)); the same image; each scheme configured as its
-own documentation does it ([manifests](../tests/benchmarks/comparison/manifests)). Every figure is of a fresh start, and the schemes take turns.
+The table shows the time from killing one of two ranks with SIGKILL to the next completed step. Every launcher uses the
+same image and [script](../tests/benchmarks/comparison/train.py), a plain DeepSpeed ZeRO-3 loop that saves to a shared
+directory every 5 steps. The [manifests](../tests/benchmarks/comparison/manifests) follow each launcher's documentation.
+Each measurement uses a new job, and the launchers take turns.
 
-| scheme | n | seconds, p50 | least | most | steps lost, most | p50 against ours |
+| launcher | n | seconds, p50 | min | max | max lost steps | p50 relative to DeepSeekJob |
 | --- | --- | --- | --- | --- | --- | --- |
 {chr(10).join(rows)}
 
-A scheme without a step within {PATIENCE_SECONDS:.0f} s counts as not recovered. With the built-in trainer, which keeps copies in
-memory, a DeepSeekJob loses fewer steps: [failures.md](failures.md), [benchmarks.md](benchmarks.md).
+A launcher that completes no step within {PATIENCE_SECONDS:.0f} s counts as not recovered. The built-in trainer loses
+fewer steps because it keeps snapshots in memory. See [failures.md](failures.md) and [benchmarks.md](benchmarks.md).
 """
 
 
@@ -169,9 +170,9 @@ def main() -> None:
         )
     __main__.install()
     peers.install()
-    namespace = f"rivals-{uuid.uuid4().hex[:8]}"
+    namespace = f"comparison-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
-    kubectl("create", "configmap", "rival", "-n", namespace, f"--from-file={HERE / 'train.py'}")
+    kubectl("create", "configmap", "baseline", "-n", namespace, f"--from-file={HERE / 'train.py'}")
     is_whole = len(wanted) == len(SCHEMES)
     found: dict[str, list[Recovery]] = {scheme: [] for scheme in wanted}
     try:
@@ -184,7 +185,7 @@ def main() -> None:
                         continue
                     found[scheme].append(measure(scheme, namespace))
                     progress.console.print(scheme, found[scheme][-1])
-                if is_whole:  # kept, whatever ends the next round
+                if is_whole:  # Save after each round in case the run is interrupted.
                     TABLE.write_text(report(found))
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)

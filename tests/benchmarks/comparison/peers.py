@@ -1,7 +1,4 @@
-"""Builds JobSet and Kubeflow Trainer from source and installs them into the local cluster by their own charts.
-
-Called by `make rivals`. Their images hold nothing but their program; charts and CRDs are those of the module that was built.
-"""
+"""Build JobSet and Kubeflow Trainer from source and install their charts in the local cluster."""
 
 import json
 import os
@@ -34,19 +31,19 @@ PROGRAMS = {
 }
 CONTROLLER = 'FROM scratch\nCOPY {program} /manager\nUSER 65532:65532\nENTRYPOINT ["/manager"]\n'
 IMAGES = {
-    "rivals/jobset:dev": ("jobset", CONTROLLER.format(program="jobset")),
-    "rivals/trainer:dev": ("trainer", CONTROLLER.format(program="trainer-controller-manager")),
-    "rivals/jobset-in-place:dev": (
+    "comparison/jobset:dev": ("jobset", CONTROLLER.format(program="jobset")),
+    "comparison/trainer:dev": ("trainer", CONTROLLER.format(program="trainer-controller-manager")),
+    "comparison/jobset-in-place:dev": (
         "jobset",
         "FROM docker.io/ciuic/deepseek-train:latest\nCOPY in-place-restart-agent /\n"
         'ENTRYPOINT ["/in-place-restart-agent"]\n',
     ),
 }
-"""Each with the program that it holds, and how."""
+"""Maps each image name to its program and Dockerfile."""
 
 
 def install() -> None:
-    """Both, ready to be used; again and again is fine."""
+    """Install JobSet and Kubeflow Trainer and wait until they are ready. This is idempotent."""
     layout = Layout.from_environment()
     with locking.exclusive(layout):
         binaries.ensure(layout, PROGRAMS.values())
@@ -54,18 +51,18 @@ def install() -> None:
         _image(image, layout.store / PROGRAMS[program].key, dockerfile)
     with tempfile.TemporaryDirectory() as folder:
         jobset, trainer = (source(module, Path(folder)) for module in (JOBSET, TRAINER))
-        _install("jobset", jobset / "charts/jobset", "image.repository=rivals/jobset", "image.tag=dev")
-        registry = ("image.registry=docker.io", "image.repository=rivals/trainer", "image.tag=dev")
+        _install("jobset", jobset / "charts/jobset", "image.repository=comparison/jobset", "image.tag=dev")
+        registry = ("image.registry=docker.io", "image.repository=comparison/trainer", "image.tag=dev")
         _install("trainer", trainer / "charts/kubeflow-trainer", *registry, "jobset.install=false")
     for name in ("jobset", "trainer"):
-        kubectl("rollout", "status", "deployment", "-n", f"rival-{name}", "--timeout=180s")
+        kubectl("rollout", "status", "deployment", "-n", f"baseline-{name}", "--timeout=180s")
 
 
 def remove() -> None:
-    """All of both but their programs: an image that is built on the trainer's keeps its layers on the disk."""
+    """Uninstall both controllers and delete their images, but keep the compiled binaries."""
     for name in ("trainer", "jobset"):
         kubectl("delete", "-f", str(_manifest(name)), "--ignore-not-found", "--wait=false", check=False)
-        kubectl("delete", "namespace", f"rival-{name}", "--ignore-not-found", "--wait=false", check=False)
+        kubectl("delete", "namespace", f"baseline-{name}", "--ignore-not-found", "--wait=false", check=False)
     images.ctr(Layout.from_environment(), "images", "rm", *(builds.qualify_name(image) for image in IMAGES))
 
 
@@ -78,7 +75,7 @@ def _image(name: str, context: Path, dockerfile: str) -> None:
 
 
 def source(module: tuple[str, str], folder: Path) -> Path:
-    """The module's files; in a module cache of our own that goes with the folder."""
+    """Download a Go module into a temporary module cache and return its source directory."""
     environment = os.environ | {"GOMODCACHE": str(folder / "mod"), "GOFLAGS": "-modcacherw"}
     command = ["go", "mod", "download", "-json", f"{module[0]}@v{module[1]}"]
     done = subprocess.run(command, check=True, capture_output=True, text=True, cwd=folder, env=environment)
@@ -86,27 +83,27 @@ def source(module: tuple[str, str], folder: Path) -> Path:
 
 
 def _manifest(name: str) -> Path:
-    return CACHE / "run" / f"rival-{name}.yaml"
+    return CACHE / "run" / f"baseline-{name}.yaml"
 
 
 def _install(name: str, chart: Path, *values: str) -> None:
-    """The chart's objects without Helm's dependencies, which would come from a registry."""
+    """Render and apply a chart without its dependencies, which would need a registry."""
     copy = chart.parent / "copy"
     shutil.copytree(chart, copy)
     about = yaml.safe_load((copy / "Chart.yaml").read_text())
     about.pop("dependencies", None)
     (copy / "Chart.yaml").write_text(yaml.safe_dump(about))
     settings = [part for value in ("image.pullPolicy=IfNotPresent", *values) for part in ("--set", value)]
-    helm = [str(CACHE / "bin/current/helm"), "template", name, str(copy), "--include-crds", "-n", f"rival-{name}"]
+    helm = [str(CACHE / "bin/current/helm"), "template", name, str(copy), "--include-crds", "-n", f"baseline-{name}"]
     done = subprocess.run([*helm, *settings], check=True, capture_output=True, text=True)
     objects = [_with_in_place(one) for one in yaml.safe_load_all(done.stdout) if one]
     _manifest(name).write_text(yaml.safe_dump_all(objects))
-    kubectl("create", "namespace", f"rival-{name}", check=False)
+    kubectl("create", "namespace", f"baseline-{name}", check=False)
     kubectl("apply", "--server-side", "--force-conflicts", "-f", str(_manifest(name)))
 
 
 def _with_in_place(body: dict[str, Any]) -> dict[str, Any]:
-    """JobSet's restart in place stands behind a switch that its chart does not offer."""
+    """Enable JobSet's InPlaceRestart feature gate, which its chart does not expose."""
     settings = body.get("data", {}).get("controller_manager_config.yaml", "")
     if "config.jobset.x-k8s.io" in settings:
         body["data"]["controller_manager_config.yaml"] = settings + "\nfeatureGates:\n  InPlaceRestart: true\n"

@@ -1,7 +1,6 @@
-"""One rank of a small DeepSeek-architecture model under DeepSpeed ZeRO-3, as anybody would write it: the script that all
-schemes of `make rivals` run. It knows none of them: a rendezvous in the environment, checkpoints in a shared folder.
+"""A plain DeepSpeed ZeRO-3 training script that runs unchanged under every compared launcher.
 
-Rank 0 writes a line for each completed step into that folder: time, life (when this process began), step.
+Checkpoints go to a shared directory, where rank 0 also logs the time, process start time and number of each step.
 """
 
 import os
@@ -16,13 +15,13 @@ from transformers import DeepseekV3Config, DeepseekV3ForCausalLM
 
 STEPS = 1_000_000
 SAVE_EVERY = 5
-FOLDER = Path(os.environ.get("RIVAL_FOLDER", "/shared"))
+FOLDER = Path(os.environ.get("SHARED_DIR", "/shared"))
 CHECKPOINTS = FOLDER / "checkpoints"
 
 life = time.time_ns()
 deepspeed.init_distributed("gloo")
 rank = dist.get_rank()
-Path("/proc/self/comm").write_text(f"rival-{rank}")  # by which the measurement finds the process to kill
+Path("/proc/self/comm").write_text(f"baseline-{rank}")  # The benchmark finds the process by this name.
 
 torch.manual_seed(0)
 config = DeepseekV3Config(
@@ -71,6 +70,6 @@ for step in range(first, STEPS + 1):
             lines.write(f"{time.time():.3f} {life} {step}\n")
     if step % SAVE_EVERY == 0:
         engine.save_checkpoint(CHECKPOINTS, tag=f"step-{step}", client_state={"step": step})
-        dist.barrier()  # DeepSpeed names the newest before all shards are written
+        dist.barrier()  # DeepSpeed updates `latest` before all shards are written.
         if rank == 0:
             shutil.rmtree(CHECKPOINTS / f"step-{step - 2 * SAVE_EVERY}", ignore_errors=True)

@@ -1,9 +1,8 @@
-"""`make failures`: docs/failures.md, each class of failure brought about on real pods, and what followed.
+"""Inject each class of fault into real pods and write the results to docs/failures.md.
 
-Needs the local cluster and the images, which `make test` or `make demo` leaves behind. Every injection is written down at
-once, in docs/failures.json: a run that is broken off goes on from there. A class that was measured before operator/ or
-trainer_image/ changed is measured anew, and stands in the table, with its commit, until then. INJECTIONS (10) says how many of
-each class there are to be, CLASSES which of them (all), with commas between them.
+This needs the local cluster with both images. Results are saved to docs/failures.json immediately, so an interrupted
+run resumes. A class is measured again after the product code changes. INJECTIONS sets the count per class (default 10),
+and CLASSES is a comma-separated filter.
 """
 
 import json
@@ -47,13 +46,13 @@ from tests.support.cluster.commands import localcluster
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs" / "failures.json"
 STEPS_BETWEEN = {True: 12, False: 4}
-"""Completed before the next failure, when its pod is made anew and when not: copies in S3 or in memory are there."""
+"""The steps between faults, by whether a pod is replaced. They ensure that a checkpoint or snapshot exists."""
 MOST_OF_A_JOB = {two_ranks_afresh: ROLLBACKS_ALLOWED, two_ranks_apart: 1, two_ranks_in_new_pods: 1, pretended_gpus: 1}
-"""Injections, where after more of them the operator does something else, and rightly."""
+"""The injection limit per job in environments where repeated faults change the recovery policy."""
 MOSTLY_WAIT = (three_ranks, three_ranks_that_read, two_ranks_apart)
-"""Sites where two jobs at a time do not disturb each other."""
+"""Jobs in these environments are mostly idle, so two can run concurrently."""
 OF_THE_SITE = {*WARNINGS} - {ConditionKind.STEPS_SKIPPED}
-"""What is told of troubles: the tiny model has some of its own."""
+"""The warnings that an outage can cause. The tiny model also skips steps without any fault."""
 RECOVERY_SECONDS = 300
 
 
@@ -63,17 +62,19 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
     try:
         at, slot = case.strike(job)
         if case.told is None:
-            status = job.wait("it goes on", lambda status: _is_over(status, last), RECOVERY_SECONDS)
+            status = job.wait("the job recovers", lambda status: _is_over(status, last), RECOVERY_SECONDS)
     finally:
         case.after()
     nothing = Injection(failure=case.name, reason=case.told or "", hurt=slot)
     if (told := case.told) is not None:
-        status = job.wait(f"{told} is told", lambda status: told in holding(status), RECOVERY_SECONDS)
+        status = job.wait(f"{told} is reported", lambda status: told in holding(status), RECOVERY_SECONDS)
         assert at is not None
         seen, message = time.time() - at, holding(status)[told]
-        by_chaos(Chaos.KILL)(job)  # which is well with the next one
+        by_chaos(Chaos.KILL)(job)  # Restarting the rank clears the fault.
         job.wait(
-            "it is over", lambda status: _is_over(status, attempt) and told not in holding(status), RECOVERY_SECONDS
+            "the condition clears",
+            lambda status: _is_over(status, attempt) and told not in holding(status),
+            RECOVERY_SECONDS,
         )
         blamed = slot if job.pod_name(RANK) in message else None
         return replace(nothing, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
@@ -90,7 +91,7 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
         detected=round(decided_at - struck_at, 3),
         running=round(last_failed_at + sum(stages[:6]) - decided_at, 3),
         next_step=round(last_failed_at + sum(stages) - struck_at, 3),
-        lost_steps=sum(int(one.get("lostSteps", 0)) for one in entries),  # nobody counts those of a script
+        lost_steps=sum(int(one.get("lostSteps", 0)) for one in entries),  # Not counted for custom scripts.
         tier=entries[-1].get("tier", ""),
         replaced=len(replaced),
         wrong=int(status["attempt"]) - last - 1 + len(replaced - ({slot} if case.replaces else set())),
@@ -98,7 +99,7 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
 
 
 def endure(job: jobs.TrainingJob, trouble: Trouble) -> Injection:
-    """Until the operator has heard of steps that were made after it."""
+    """Inject an outage and observe the job until it reports new steps afterward."""
     attempt, uids, told = int(job.status()["attempt"]), job.uids(), trouble.told
 
     def is_noticed(status: dict[str, Any]) -> bool:
@@ -108,13 +109,13 @@ def endure(job: jobs.TrainingJob, trouble: Trouble) -> Injection:
     with trouble.lasting(job):
         began = time.monotonic()
         if told is None:
-            jobs.wait_until("it has lasted", lambda: time.monotonic() > began + trouble.seconds)
+            jobs.wait_until("the outage period ends", lambda: time.monotonic() > began + trouble.seconds)
         else:
-            said = holding(job.wait(f"{told} is told, or a restart", is_noticed, RECOVERY_SECONDS))
+            said = holding(job.wait(f"{told} or a restart", is_noticed, RECOVERY_SECONDS))
         seen = time.monotonic() - began
     warnings = {one: message for one, message in (said or holding(job.status())).items() if one in OF_THE_SITE}
     job.wait_step(job.reach(0) + STEPS_BETWEEN[True])
-    status = job.wait("it is over", lambda status: not {*warnings} & {*holding(status)}, RECOVERY_SECONDS)
+    status = job.wait("the warnings clear", lambda status: not {*warnings} & {*holding(status)}, RECOVERY_SECONDS)
     replaced = sum(uids[slot] != uid for slot, uid in job.uids().items())
     return Injection(
         failure=trouble.name,
@@ -128,7 +129,7 @@ def endure(job: jobs.TrainingJob, trouble: Trouble) -> Injection:
 
 
 def _stages(entry: dict[str, Any]) -> list[float]:
-    """Seconds."""
+    """Return the duration of each recovery stage in seconds."""
     return [int(entry["stages"].get(name, 0)) / 1000 for name in map(camel, STAGES)]
 
 
@@ -155,14 +156,14 @@ def recorded() -> Record:
 
 
 def add(record: Record, one: Injection, made: dict[str, str]) -> None:
-    """To those of the same code; those of another give way. `made` says where and of what this one is."""
+    """Record an injection with its provenance, discarding this class's results for other code versions."""
     if record.get(one.failure, {}).get("code") != made["code"]:
         record[one.failure] = made | {"injections": []}
     record[one.failure]["injections"].append(asdict(one))
 
 
 def to_do(record: Record, code: str, wanted: set[str]) -> list[Case | Trouble]:
-    """Each as often as it lacks injections of this code."""
+    """Return one entry for each injection that is still missing for this code version."""
 
     def done(case: Case | Trouble) -> int:
         of = record.get(case.name, {})
@@ -186,7 +187,7 @@ def main() -> None:
     made = {"commit": commit(), "code": code(), "date": f"{datetime.now(UTC):%Y-%m-%d}", "machine": machine()}
     wanted = os.environ.get("CLASSES")
     left = to_do(record, made["code"], set(wanted.split(",")) if wanted else {case.name for case in ALL})
-    localcluster("up")  # a run that was broken off may have left a part of it stopped
+    localcluster("up")  # An interrupted run may have left a component stopped.
     install()
     with Progress() as progress:
         task = progress.add_task("start", total=len(left))
@@ -195,7 +196,7 @@ def main() -> None:
         def hurt(changes: dict[str, Any], cases: list[Case | Trouble]) -> None:
             with hurt_job(changes) as job:
                 for case in cases:
-                    job.wait("the pace of a step is known", lambda status: "step" in _paces(status))
+                    job.wait("the step duration is known", lambda status: "step" in _paces(status))
                     between = STEPS_BETWEEN[isinstance(case, Case) and case.replaces]
                     job.wait_step(int(job.status().get("progress", {}).get("highestStep") or 0) + between)
                     done = endure(job, case) if isinstance(case, Trouble) else inject(job, case)
@@ -216,22 +217,22 @@ def main() -> None:
 
 @contextmanager
 def hurt_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
-    """It would train forever."""
+    """Run a job that trains until the context exits."""
     namespace = f"failures-{uuid.uuid4().hex[:8]}"
     kubectl("create", "namespace", namespace)
     for beside in (jobs.SECRET, jobs.SCRIPTS):
         kubectl("apply", "-n", namespace, "-f", "-", stdin=beside)
-    body = jobs.tiny("hurt", namespace, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
+    body = jobs.tiny("target", namespace, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
     body["spec"] = jobs.merge(body["spec"], changes)
     kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
     try:
-        yield jobs.TrainingJob(kubectl, namespace, "hurt", {})
+        yield jobs.TrainingJob(kubectl, namespace, "target", {})
     finally:
         kubectl("delete", "namespace", namespace, "--wait=false", check=False)
 
 
 def install() -> None:
-    """The chart, with chaos allowed and the operator as it was built last."""
+    """Install the chart with fault injection enabled and the latest operator image."""
     words = ["upgrade", "--install", "deepseekjob", str(ROOT / "charts/deepseekjob"), "-n", "deepseekjob-system"]
     helm = [
         str(CACHE / "bin/current/helm"),
@@ -244,7 +245,7 @@ def install() -> None:
     ]
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}
     subprocess.run(helm, check=True, capture_output=True, env=environment)
-    operator_anew()  # an image of the same name may be a newer one
+    operator_anew()  # The tag may point to a newer image.
 
 
 if __name__ == "__main__":

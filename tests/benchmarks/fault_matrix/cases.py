@@ -1,4 +1,4 @@
-"""The classes of failure in docs/failures.md, and how each is brought about. Used by `make failures`."""
+"""The fault classes in docs/failures.md and the functions that inject them."""
 
 import os
 import time
@@ -51,8 +51,7 @@ now = time.time()
 chaos.main(sys.argv[1:], os.environ)
 print(now)
 """
-"""In the rank's pod, when it has its samples and begins to compute: a rank that waits for data has ten minutes. The time is
-taken after the interpreter has started."""
+"""This script injects a fault as a rank enters the step phase, since the data phase has a much longer timeout."""
 STARVE = f"""{IN_THE_POD}
 while time.monotonic() < until:
     seen = record.read()
@@ -67,14 +66,14 @@ chaos.main(sys.argv[1:], os.environ)
 os.kill(seen.pid, signal.SIGCONT)
 print(now)
 """
-"""While it reads them, which takes a moment."""
+"""This script injects a fault during a rank's short data phase."""
 
 
 class Blow(NamedTuple):
     at: float | None
-    """When it fell; None: when the rank ended of it."""
+    """The time of the injection, or None to measure from the rank's exit."""
     slot: int | None = RANK
-    """None: no rank is to blame."""
+    """The affected slot, or None if no single rank is at fault."""
 
 
 @dataclass(frozen=True)
@@ -84,22 +83,22 @@ class Case:
     strike: Callable[[jobs.TrainingJob], Blow]
     site: Callable[[], AbstractContextManager[dict[str, Any]]]
     replaces: bool = False
-    """The pod has to be made anew."""
+    """Whether recovery must replace the pod."""
     after: Callable[[], object] = lambda: None
     told: ConditionKind | None = None
-    """Nothing is restarted for it."""
+    """The expected condition, for faults that are reported without a restart."""
     restarts: int = 1
-    """That are right. The last of them brings the ranks back."""
+    """The expected number of restarts."""
     seen_within_seconds: float = 3.0
-    """The target, for the 95th percentile."""
+    """The target for the p95 detection time."""
     kills: bool = False
-    """Only a rank of the tiny model ends: then there is a target for the next step, too."""
+    """Whether the fault only kills a rank, in which case the next-step target applies."""
     waits: bool = False
-    """For what is away: there is no target for the ranks to run again."""
+    """Whether recovery waits for an unavailable resource, in which case no restart target applies."""
 
 
 def holding(status: dict[str, Any]) -> dict[str, str]:
-    """Conditions that are True, with their messages."""
+    """Return the messages of all true conditions, by type."""
     return {one["type"]: one["message"] for one in status["conditions"] if one["status"] == "True"}
 
 
@@ -143,7 +142,7 @@ def pod_evicted(job: jobs.TrainingJob) -> Blow:
 
 
 def node_lost(job: jobs.TrainingJob) -> Blow:
-    """Not the first one, on which the store and the operator are."""
+    """Stop a node other than the first one, which hosts S3 and the operator."""
     slot, node = next((slot, node) for slot, pod in job.pods().items() if (node := pod["spec"]["nodeName"]) != FIRST)
     now = time.time()
     localcluster("stop", node)
@@ -168,14 +167,14 @@ def killed_without_operator(job: jobs.TrainingJob) -> Blow:
 
 
 def killed_without_memory(job: jobs.TrainingJob) -> Blow:
-    """All copies there are emptied: the shards come from S3."""
+    """Erase all snapshots and kill a rank, which forces a restore from S3."""
     job.wait_committed(1)
     job.execute(0, "python", "-c", WIPE)
     return Blow(float(job.execute(RANK, "python", "-c", KILL.replace("WIPE", WIPE))))
 
 
 def killed_with_a_damaged_shard(job: jobs.TrainingJob) -> Blow:
-    """In the newest checkpoint. All ranks stand still meanwhile, or a newer one would come."""
+    """Corrupt the newest checkpoint and force a restore. Training is paused so that no newer one appears."""
     step = (job.reach(0) // 10 + 1) * 10
     job.hold(step + 2)  # the checkpoint is written after its step is completed
     job.wait_committed(step)
@@ -193,7 +192,7 @@ def pods_apart(job: jobs.TrainingJob, *packets: str) -> Blow:
 
 
 def only_ranks_apart(job: jobs.TrainingJob) -> Blow:
-    """All of them wait in the same collective, and their agents hear each other: nobody stands out."""
+    """Block traffic between ranks but not between agents, which causes a hang without a suspect rank."""
     return pods_apart(job, *not_of_ports(port for slot in job.pods() for port in ports_of(job.ranks(slot).agent())))
 
 
@@ -205,46 +204,45 @@ def pod_deleted_without_image(job: jobs.TrainingJob) -> Blow:
 
 
 def gpu_broken(job: jobs.TrainingJob) -> Blow:
-    """And stays so: its node has to be left. The rank of the other pod ends of it first, as may be where both are in a
-    collective; here as soon as the GPU is told."""
+    """Inject a permanent GPU fault, then kill the other pod's rank as a failed collective would."""
     now = time.time()
     gpu_says(job.pods()[RANK]["spec"]["nodeName"], "0 95")
-    job.wait("the GPU is told", lambda status: ConditionKind.GPU_FAULT in holding(status))
+    job.wait("the GPU fault is reported", lambda status: ConditionKind.GPU_FAULT in holding(status))
     job.signal_ranks(0)
     return Blow(now)
 
 
 ENDS = {
-    Chaos.KILL: "SIGKILL",
-    Chaos.SEGFAULT: "SIGSEGV",
-    Chaos.EXIT: "exit code 1 without a word",
-    Chaos.ERROR: "a Python exception",
+    Chaos.KILL: "receives SIGKILL",
+    Chaos.SEGFAULT: "receives SIGSEGV",
+    Chaos.EXIT: "exits with code 1 and no output",
+    Chaos.ERROR: "raises a Python exception",
 }
 HANGS = {
-    Chaos.STOP: "SIGSTOP: lives and does nothing",
-    Chaos.LOOP: "an endless loop",
-    Chaos.LOCK: "a deadlock",
-    Chaos.GIL: "a native wait that keeps the interpreter's lock",
-    Chaos.INPUT: "a read that never ends, within a step",
-    Chaos.COLLECTIVE: "a collective that nobody else is in",
+    Chaos.STOP: "receives SIGSTOP",
+    Chaos.LOOP: "enters an infinite loop",
+    Chaos.LOCK: "deadlocks",
+    Chaos.GIL: "blocks in native code while holding the GIL",
+    Chaos.INPUT: "blocks on a read during a step",
+    Chaos.COLLECTIVE: "calls a mismatched collective",
 }
 CASES = (
-    *(Case(what.value, f"a rank: {words}", by_chaos(what), two_ranks, kills=True) for what, words in ENDS.items()),
-    Case("memory", "a rank: takes all of its container's memory", memory_taken, two_ranks, kills=True),
-    Case("kill-without-memory", "SIGKILL, and no copy in memory is left", killed_without_memory, two_ranks, kills=True),
+    *(Case(what.value, f"a rank {words}", by_chaos(what), two_ranks, kills=True) for what, words in ENDS.items()),
+    Case("memory", "a rank exceeds the container's memory limit", memory_taken, two_ranks, kills=True),
+    Case("kill-without-memory", "SIGKILL with all snapshots lost", killed_without_memory, two_ranks, kills=True),
     Case(
         "s3-corrupt",
-        "SIGKILL, no copy in memory is left, and a shard of the newest checkpoint in S3 is damaged",
+        "SIGKILL with all snapshots lost and a corrupt shard in the newest checkpoint",
         killed_with_a_damaged_shard,
         two_ranks,
         restarts=2,
     ),
-    Case("agent", "a pod's agent: SIGKILL, and its container ends with it", agent_killed, two_ranks_in_new_pods),
+    Case("agent", "an agent receives SIGKILL, which stops its container", agent_killed, two_ranks_in_new_pods),
     Case("delete-pod", "a pod is deleted", pod_deleted, two_ranks, replaces=True),
     Case("evict-pod", "a pod is evicted", pod_evicted, two_ranks, replaces=True),
     Case(
         "kill-without-s3",
-        "SIGKILL while S3 is away",
+        "SIGKILL during an S3 outage",
         killed_without_s3,
         two_ranks,
         after=lambda: localcluster("start", "s3"),
@@ -252,47 +250,53 @@ CASES = (
     ),
     Case(
         "kill-without-operator",
-        "SIGKILL just after the operator's pod was deleted by force",
+        "SIGKILL just after the operator's pod is force-deleted",
         killed_without_operator,
         two_ranks,
         seen_within_seconds=15,
     ),
     Case(
         "nan",
-        "the model's numbers go wrong for good",
+        "the loss diverges permanently",
         by_chaos(Chaos.NAN, slot=None),
         two_ranks_afresh,
     ),
     Case("disk", "/dev/shm of a pod is full", by_chaos(Chaos.DISK), two_ranks, told=ConditionKind.RESOURCE_PRESSURE),
-    Case("spare", "a pod is deleted beside a spare", pod_deleted_beside_a_spare, two_ranks_and_a_spare, replaces=True),
+    Case(
+        "spare",
+        "a pod is deleted while a spare is ready",
+        pod_deleted_beside_a_spare,
+        two_ranks_and_a_spare,
+        replaces=True,
+    ),
     *(
-        Case(what.value, f"a rank: {words}", by_chaos(what), three_ranks, seen_within_seconds=MIN_TIMEOUT_SECONDS + 5)
+        Case(what.value, f"a rank {words}", by_chaos(what), three_ranks, seen_within_seconds=MIN_TIMEOUT_SECONDS + 5)
         for what, words in HANGS.items()
     ),
     Case(
         "data",
-        "a rank: waits for samples that never come, where `watchdog.timeouts.dataSeconds` is 30 s",
+        "a rank blocks on data loading, with `watchdog.timeouts.dataSeconds` set to 30",
         starved,
         three_ranks_that_read,
         seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "pods-apart",
-        "two pods do not reach each other",
+        "network partition between two pods",
         pods_apart,
         two_ranks_apart,
         seen_within_seconds=MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "ranks-apart",
-        "what ranks send each other does not arrive, and their pods reach each other",
+        "traffic is blocked between ranks but not between agents",
         only_ranks_apart,
         two_ranks_apart,
         seen_within_seconds=UNATTRIBUTED_TIMEOUT_FACTOR * MIN_TIMEOUT_SECONDS + 5,
     ),
     Case(
         "image-gone",
-        "a pod is deleted while its image is gone: `ImageUnavailable` until it is back",
+        "a pod is deleted while its image is unavailable (`ImageUnavailable`)",
         pod_deleted_without_image,
         two_ranks_of_an_image,
         replaces=True,
@@ -300,16 +304,16 @@ CASES = (
     ),
     Case(
         "gpu",
-        "a GPU breaks for good (a played NVML), and a rank elsewhere ends of it",
+        "a GPU fails permanently (fake NVML) and a rank on another node exits",
         gpu_broken,
         pretended_gpus,
         replaces=True,
         after=gpus_are_well,
     ),
-    Case("slow", "a rank: works a fifth of the time", by_chaos(Chaos.SLOW), two_ranks, told=ConditionKind.SLOW_RANK),
+    Case("slow", "a straggler runs 20% of the time", by_chaos(Chaos.SLOW), two_ranks, told=ConditionKind.SLOW_RANK),
     Case(
         "lose-node",
-        "a node's power is cut",
+        "a node loses power",
         node_lost,
         training_nodes,
         replaces=True,

@@ -1,4 +1,4 @@
-"""Where `make failures` hurts jobs: each gives the fields of `spec` of a job there, and clears away what it needed."""
+"""Fault injection environments. Each context manager yields job spec fields and cleans up on exit."""
 
 import json
 from collections.abc import Iterator
@@ -17,28 +17,28 @@ from tests.support.cluster.training_nodes import FIRST, OTHERS, training_nodes
 
 Site = dict[str, Any]
 OPERATOR = ("deployment/deepseekjob", "-n", "deepseekjob-system")
-PLAYED = LAYOUT.run / "played"
-"""On the node, for pods: libraries that play a driver or a clock, and what they are to say."""
+PLAYED = LAYOUT.run / "fakes"
+"""This host directory holds the fake driver and clock libraries and their response files."""
 GPUS = ("/status/capacity/nvidia.com~1gpu", "/status/allocatable/nvidia.com~1gpu")
 IMAGE = "ciuic/soon-gone:test"
 
 
 @contextmanager
 def two_ranks() -> Iterator[Site]:
-    """Whose memory can be exhausted without that of the machine."""
+    """Use two ranks with a memory limit, so that an OOM does not affect the host."""
     container = {"name": "trainer", "resources": {"limits": {"memory": "4Gi"}}}
     yield {"podTemplate": {"spec": {"containers": [container]}}}
 
 
 @contextmanager
 def two_ranks_afresh() -> Iterator[Site]:
-    """Of a job that soon goes back again and again the operator says that it diverges, and ends it."""
+    """Use short-lived jobs, because repeated rollbacks make a job fail as diverged."""
     yield {}
 
 
 @contextmanager
 def two_ranks_in_new_pods() -> Iterator[Site]:
-    """A container that ends again within minutes is restarted later each time."""
+    """Use a new job for each injection to avoid the kubelet's container restart backoff."""
     yield {}
 
 
@@ -49,49 +49,47 @@ def two_ranks_and_a_spare() -> Iterator[Site]:
 
 @contextmanager
 def three_ranks() -> Iterator[Site]:
-    """Of two that wait for each other nobody can say who is wrong."""
+    """Use three ranks, because identifying a suspect rank needs a majority."""
     yield {"nodes": 3}
 
 
 @contextmanager
 def three_ranks_that_read() -> Iterator[Site]:
-    """Without a limit that is given, storage has ten minutes to come back."""
+    """Use three ranks with a short data timeout instead of the ten-minute default."""
     yield {"nodes": 3, "watchdog": {"timeouts": {"dataSeconds": int(MIN_TIMEOUT_SECONDS)}}}
 
 
 @contextmanager
 def two_ranks_apart() -> Iterator[Site]:
-    """A cut strikes in any phase: none has half an hour, as those have that the job has not learned yet. One that is cut again
-    waits for a minute before it restarts: the site is at fault."""
+    """Use short timeouts for all phases, because a network partition can begin in any of them."""
     yield {"training": {"eval": {"everySteps": 0}}, "watchdog": {"timeouts": {"checkpointSeconds": 30}}}
 
 
 @contextmanager
 def two_ranks_of_an_image() -> Iterator[Site]:
-    """Which can be taken away from the node."""
+    """Use an image tag that can be removed from the node."""
     with tagged("ciuic/deepseek-train:latest", IMAGE):
         yield {"image": IMAGE}
 
 
 @contextmanager
 def pretended_gpus() -> Iterator[Site]:
-    """One on each of three nodes, and two are taken. NVIDIA's library is played, from a file for each node. The trainer would want
-    a real GPU: a script counts steps."""
+    """Give each of three nodes a fake GPU and run the counting script, which needs no real one, on two of them."""
     PLAYED.mkdir(exist_ok=True)
     c_library.build(ROOT / "tests/support/fakes/nvml_recording.c", PLAYED / "libnvidia-ml.so.1")
     gpus_are_well()
     with training_nodes() as there:
-        spec = jobs.counting("hurt", "", steps=10_000_000, image=there["image"])["spec"]
-        spec["command"] = ["env", f"{ACCELERATOR}=cpu", *spec["command"]]  # else its state would be looked for on a GPU
+        spec = jobs.counting("target", "", steps=10_000_000, image=there["image"])["spec"]
+        spec["command"] = ["env", f"{ACCELERATOR}=cpu", *spec["command"]]  # Keep the state on the CPU.
         pod, trains = spec["podTemplate"]["spec"], there["podTemplate"]["spec"]
         (container,), (with_torch,) = pod["containers"], trains["containers"]
         pod["affinity"] = trains["affinity"]
-        pod["volumes"] += [*trains["volumes"], {"name": "played", "hostPath": {"path": str(PLAYED)}}]
-        container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "played", "mountPath": "/played"}]
+        pod["volumes"] += [*trains["volumes"], {"name": "fakes", "hostPath": {"path": str(PLAYED)}}]
+        container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "fakes", "mountPath": "/fakes"}]
         container["env"] = [
             {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
-            {"name": "NVML_RECORDING", "value": "/played/$(NODE)"},
-            {"name": "LD_LIBRARY_PATH", "value": "/played"},
+            {"name": "NVML_RECORDING", "value": "/fakes/$(NODE)"},
+            {"name": "LD_LIBRARY_PATH", "value": "/fakes"},
         ]
         _patch_nodes([{"op": "add", "path": path, "value": "1"} for path in GPUS])
         try:
@@ -106,29 +104,29 @@ def gpus_are_well() -> None:
 
 
 def gpu_says(node: str, words: str) -> None:
-    """As tests/support/fakes/nvml_recording.c reads them."""
+    """Set a node's fake NVML response, in the format described in nvml_recording.c."""
     c_library.answers(PLAYED / node, words)
 
 
 def _patch_nodes(changes: list[dict[str, str]]) -> None:
-    """Kubernetes' own way to have a resource without a device plugin."""
+    """Patch the status of all nodes, which advertises extended resources without a device plugin."""
     for node in (FIRST, *OTHERS):
         kubectl("patch", "node", node, "--subresource=status", "--type=json", "-p", json.dumps(changes))
 
 
 @contextmanager
 def two_ranks_and_a_clock() -> Iterator[Site]:
-    """That of the operator, which `set_clock` sets."""
+    """Run the operator with a clock that `set_clock` can change."""
     PLAYED.mkdir(exist_ok=True)
     c_library.build(ROOT / "tests/support/fakes/clock_offset.c", PLAYED / "clock_off.so")
     c_library.answers(PLAYED / "off", "0")
-    environment = {"LD_PRELOAD": "/played/clock_off.so", "CLOCK_OFF": "/played/off"}
+    environment = {"LD_PRELOAD": "/fakes/clock_off.so", "CLOCK_OFF": "/fakes/off"}
     container = {
         "name": "operator",
         "env": [{"name": name, "value": value} for name, value in environment.items()],
-        "volumeMounts": [{"name": "played", "mountPath": "/played"}],
+        "volumeMounts": [{"name": "fakes", "mountPath": "/fakes"}],
     }
-    volume = {"name": "played", "hostPath": {"path": str(PLAYED)}}
+    volume = {"name": "fakes", "hostPath": {"path": str(PLAYED)}}
     body = {"spec": {"template": {"spec": {"containers": [container], "volumes": [volume]}}}}
     kubectl("patch", *OPERATOR, "-p", json.dumps(body))
     try:
@@ -140,7 +138,7 @@ def two_ranks_and_a_clock() -> Iterator[Site]:
 
 
 def set_clock(seconds_off: int) -> None:
-    """Until the operator writes the new time into its Lease."""
+    """Offset the operator's clock and wait until its Lease shows the new time."""
     c_library.answers(PLAYED / "off", str(seconds_off))
 
     def is_set() -> bool:

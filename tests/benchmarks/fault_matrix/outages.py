@@ -1,4 +1,4 @@
-"""Troubles of the site in docs/failures.md for which nothing is to be restarted. Used by `make failures`."""
+"""The infrastructure outages in docs/failures.md, none of which may cause a restart."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -23,7 +23,7 @@ from tests.support.fakes.overloaded_s3 import overloaded
 
 HOUR_SECONDS = 3600
 SILENT_WATCH_SECONDS = IDLE_TIMEOUT_SECONDS + 20.0
-"""Longer than the operator listens to a watch that says nothing."""
+"""Watches are stalled for longer than the operator's idle timeout."""
 
 
 @dataclass(frozen=True)
@@ -33,11 +33,11 @@ class Trouble:
     lasting: Callable[[jobs.TrainingJob], AbstractContextManager[None]]
     site: Callable[[], AbstractContextManager[dict[str, Any]]]
     told: ConditionKind | None = None
-    """It lasts until this is told, which takes a minute."""
+    """If set, the outage lasts until this condition is reported, which takes about a minute."""
     slot: int | None = None
-    """Of the pod that is named."""
+    """The slot whose pod the condition must name."""
     seconds: float = 30.0
-    """It lasts so long, where nothing is to be told."""
+    """The duration of the outage if no condition is expected."""
 
 
 def pod_cut_off(job: jobs.TrainingJob) -> AbstractContextManager[None]:
@@ -56,7 +56,7 @@ def s3_overloaded(job: jobs.TrainingJob) -> Iterator[None]:
 
 @contextmanager
 def api_server_stopped(job: jobs.TrainingJob) -> Iterator[None]:
-    """The operator ends with its Lease. A pod in which it has ended often is started later each time: it gets a new one."""
+    """Freeze the API server. The operator will exit, so its pod is replaced first to reset the restart backoff."""
     operator_anew()
     with frozen("apiserver"):
         yield
@@ -74,23 +74,21 @@ def clock_put_forward(job: jobs.TrainingJob) -> Iterator[None]:
 TROUBLES = (
     Trouble(
         "cut-off",
-        "the operator does not hear a pod",
+        "an agent cannot reach the operator",
         pod_cut_off,
         three_ranks,
         ConditionKind.AGENT_UNREACHABLE,
         slot=RANK,
     ),
-    Trouble("s3-503", "S3 answers 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
-    Trouble("s3-slow", "S3 works a twentieth of the time", lambda job: slow("s3"), two_ranks),
-    Trouble("api-server", "the API server answers nothing", api_server_stopped, two_ranks),
+    Trouble("s3-503", "S3 returns 503", s3_overloaded, two_ranks, ConditionKind.CHECKPOINT_STALE),
+    Trouble("s3-slow", "S3 runs 5% of the time", lambda job: slow("s3"), two_ranks),
+    Trouble("api-server", "the API server does not respond", api_server_stopped, two_ranks),
     Trouble(
         "watch",
-        "the operator's watches stay open and say nothing any more",
+        "the operator's watches stay open but deliver no events",
         lambda job: silent_watches(),
         two_ranks,
         seconds=SILENT_WATCH_SECONDS,
     ),
-    Trouble(
-        "clock", "the operator's clock is put forward by an hour, and back", clock_put_forward, two_ranks_and_a_clock
-    ),
+    Trouble("clock", "the operator's clock jumps forward one hour and back", clock_put_forward, two_ranks_and_a_clock),
 )

@@ -1,4 +1,4 @@
-"""docs/failures.md: a row for each class of failure, what missed its target, and what the figures mean. Used by `make failures`."""
+"""Rendering of docs/failures.md from recorded fault injections."""
 
 import math
 import statistics
@@ -10,43 +10,43 @@ from tests.benchmarks.fault_matrix.outages import TROUBLES, Trouble
 
 ALL: tuple[Case | Trouble, ...] = (*CASES, *TROUBLES)
 RUNNING_SECONDS = 10.0
-"""The target for ranks that run again after the decision."""
+"""The target time from the restart decision until the ranks are running."""
 NEXT_STEP_SECONDS = {"memory": 3.0, "s3": 5.0}
-"""The target for the median of the next step after a rank was killed, by where its shards came from."""
+"""The target median time from a killed rank to the next step, by restore tier."""
 NAMED = 0.9
-"""The target for culprits: of so many injections at least."""
+"""The minimum fraction of injections that must be attributed to the correct rank."""
 Record = dict[str, dict[str, Any]]
-"""By class of failure: commit, code, date and machine, and the injections that were made there."""
+"""Maps each fault class to its injections and their commit, code hash, date and machine."""
 
 
 @dataclass(frozen=True)
 class Injection:
-    """One failure and what followed; seconds on the clock of the one machine."""
+    """The outcome of one injected fault. All durations are in seconds."""
 
     failure: str
     reason: str
     hurt: int | None
-    """Rank, or slot of a pod; None: nobody is to blame."""
+    """The affected rank or slot, or None if no single one is at fault."""
     blamed: int | None = None
-    """The same."""
+    """The rank or slot that the operator identified."""
     detected: float = 0.0
-    """Until the operator decided to restart, or had told."""
+    """The time until the operator decided to restart or reported a condition."""
     running: float = 0.0
-    """From the decision until the ranks of the next attempt had met and loaded their shards."""
+    """The time from the decision until the new ranks completed the rendezvous and the restore."""
     next_step: float = 0.0
-    """Until a step was completed again."""
+    """The time from the fault to the next completed step."""
     lost_steps: int = 0
     tier: str = ""
     replaced: int = 0
-    """Pods that were made anew."""
+    """The number of replaced pods."""
     wrong: int = 0
-    """Restarts beyond those that are right, and pods replaced that were well."""
+    """The number of unnecessary restarts and replacements of healthy pods."""
 
 
 def table(record: Record) -> str:
     head = (
-        "| class | n | seen and decided after, p50 / p95 | culprit named | reason | action | ranks run again, p50 / p95"
-        " | next step, p50 / p95 | from | steps lost, most | wrong actions | target | commit |"
+        "| fault | n | detection, p50 / p95 | correct attribution | reason | action | restart, p50 / p95"
+        " | next step, p50 / p95 | restored from | max lost steps | wrong actions | target | commit |"
     )
     rows = [row(case, injections(of), of["commit"]) for case in ALL if (of := record.get(case.name))]
     return "\n".join([head, "|" + " --- |" * 13, *rows])
@@ -78,25 +78,25 @@ def row(case: Case | Trouble, taken: list[Injection], commit: str) -> str:
 
 
 def is_restarted(case: Case | Trouble) -> bool:
-    """Whether that is right."""
+    """Return whether the fault is expected to cause a restart."""
     return isinstance(case, Case) and case.told is None
 
 
 def action(case: Case | Trouble, taken: list[Injection]) -> str:
     if is_restarted(case):
         return ", ".join(sorted({"pod replaced" if one.replaced else "ranks restarted in their pods" for one in taken}))
-    told = "told, " if any(one.reason for one in taken) else ""
+    told = "reported, " if any(one.reason for one in taken) else ""
     return told + ("restarted" if any(one.wrong for one in taken) else "nothing restarted")
 
 
 def missed(case: Case | Trouble, taken: list[Injection]) -> str:
-    """By the 95th percentiles, but for the next step: its target is for the median."""
+    """Describe the missed targets, or return "met" if there are none."""
     named = sum(one.blamed == one.hurt for one in taken) / len(taken)
-    late = {f"culprit named in {NAMED:.0%}": named < NAMED, "no wrong action": any(one.wrong for one in taken)}
+    late = {f"correct attribution in {NAMED:.0%}": named < NAMED, "no wrong action": any(one.wrong for one in taken)}
     if isinstance(case, Case) and case.told is None:
         seen, running = p95([one.detected for one in taken]), p95([one.running for one in taken])
-        late[f"seen within {case.seen_within_seconds:g} s"] = seen > case.seen_within_seconds
-        late[f"run again within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
+        late[f"detection within {case.seen_within_seconds:g} s"] = seen > case.seen_within_seconds
+        late[f"restart within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
         for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():
             took = [one.next_step for one in taken if one.tier == tier]
             late[f"next step within {seconds:g} s from {tier}"] = bool(took) and statistics.median(took) > seconds
@@ -112,41 +112,60 @@ def p95(taken: list[float]) -> float:
 
 
 def report(record: Record) -> str:
-    made = {of["commit"]: f"{of['commit']} on {of['date']}, {of['machine']}" for of in record.values()}
-    return f"""# Failures
+    provenance = {of["commit"]: f"- {of['commit']} on {of['date']}: {of['machine']}" for of in record.values()}
+    commits = "\n".join(provenance.values())
+    return f"""# Fault injection results
 
-Made by `make failures` on one machine that was the cluster, the store and both ranks at once, without a GPU:
-{"; ".join(made.values())}. Each line of [failures.json](failures.json) is one injection.
+`make failures` injects each fault into a running job and measures the recovery. One machine without a GPU runs the
+cluster, S3 and all ranks. [failures.json](failures.json) has one line per injection.
 
-The tiny model on two pods, ZeRO-3 over gloo, a copy in memory every 2 steps and in S3 every 10; deadlines are the learned ones,
-30 s at least. Where ranks hang there are three pods, and two such jobs at a time. Rank {RANK} is hurt, or its pod, or the node of
-one pod. Seconds: "seen and decided" is from the injection to the decision to restart, or until it was told; "ranks run again" from
-there until the new ranks have met and loaded their shards; "next step" from the injection to a completed step. For `memory`
-they begin when the rank ends of it. A wrong action is
-a restart beyond those that are right, or a pod replaced that was well.
+## Results
 
-Targets are for the 95th percentile: a crash seen within 3 s, a hang within 35 s, or 95 s where nobody stands out, a lost node
-within 20 s, and ranks that run again within 10 s of the decision. After a rank was killed the median of the next step is to be 3 s
-at most from memory, and 5 s from S3. Where the operator is away its return is waited for, 15 s at most. A pod whose image is gone
-waits until that is back. Of ten culprits nine are to be named, and no action is to be wrong. A lost node takes most of a minute
-where a job has a single pod, which no other misses. Those limits for hangs are not for ranks that read samples, unless
-`watchdog.timeouts.dataSeconds` is given, nor for a job with a `command` of its own: such a standstill is judged after 10 minutes at the
-earliest, for the reasons in
-[0011](decisions/0011-hangs.md).
+Times are in seconds.
 
-`delete-pod` was given more injections after one of its first ten had missed a target, `agent` as it had missed one before; all are
-counted. `input` was measured a second time: beside other heavy work steps had been slower, limits are learned from them, and the
-hangs were decided after 34.4 to 35.9 s.
+- **Detection** is the time from the injection until the operator decides to restart or reports the problem.
+- **Restart** is the time from that decision until the new ranks have completed the rendezvous and loaded their shards.
+- **Next step** is the time from the injection to the next completed step.
+- A **wrong action** is an unnecessary restart or the replacement of a healthy pod.
 
 {table(record)}
 
-Ranks are hurt when they begin to compute. Troubles of the site last half a minute, silent watches one and a half, and others
-until they are told, which takes a minute.
-For `gpu` the rank ends as soon as the fault is told, and seconds are from the fault; NVIDIA's library is played, and a script
-counts steps in place of the tiny model: nobody counts those that it loses.
+`delete-pod` has extra injections because one of its first ten missed a target, and `agent` because it missed one in an
+earlier run. All injections are counted. `input` was measured twice. In the first run, other load slowed the steps and
+lengthened the learned timeout, so detection took 34.4 to 35.9 s.
 
-Not here: a minute without the API server or S3
-(`pytest -m soak tests/e2e/test_site_faults.py`), and ten without an operator ([test_operator.py](../tests/e2e/test_operator.py)).
-Collectives are those of gloo. That the culprit is named with NCCL, too, is shown by a test that plays the GPU and NCCL's
-transport: [test_hangs.py](../tests/component/agent/test_hangs.py).
+## Targets
+
+| measurement | target |
+| --- | --- |
+| detection of a crash, p95 | 3 s, or 15 s if the operator must restart first |
+| detection of a hang, p95 | 35 s, or 95 s without a suspect rank |
+| detection of a lost node, p95 | 20 s |
+| restart, p95 | 10 s, unless the image is unavailable |
+| next step after a killed rank, p50 | 3 s from memory, 5 s from S3 |
+| correct attribution | 9 of 10 injections |
+| wrong actions | none |
+
+A single-pod job has no peer to detect a lost node, so detection takes almost a minute. The hang targets do not apply
+to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
+10 minutes at the earliest. See [decision 0011](decisions/0011-hangs.md).
+
+## Method
+
+The tiny model trains on two pods with ZeRO-3 over Gloo, with a snapshot every 2 steps and an S3 checkpoint every 10.
+Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into three-pod jobs, two jobs at a time.
+
+- Faults target rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's computation.
+- Outages last 30 s, and stalled watches 90 s. An outage with an expected condition lasts until it is reported, which
+  takes about a minute.
+- For `memory`, times start when the rank exits.
+- For `gpu`, times start at the GPU fault, and the rank is killed as soon as the fault is reported. The job uses a fake
+  NVML library and a counting script, whose lost steps are not tracked.
+
+The [soak tests](soak.md) cover one minute without the API server or S3, and ten minutes without the operator. The agent's
+[component tests](../tests/component/agent) cover hang attribution with NCCL, using a fake GPU and transport.
+
+The results were measured at these commits:
+
+{commits}
 """

@@ -1,7 +1,7 @@
-"""`python -m tests.benchmarks.step_times`: the time of a training step here and in the loops that people write otherwise, side by side.
+"""Compare the trainer's step time with common training loops and update docs/benchmarks.md.
 
-Two ranks of each contender live all the time, and one contender computes at a time: in every round each makes a step, in a new
-order. So all of them see the same machine. Writes its part of docs/benchmarks.md. ROUNDS (40) says how many steps are measured.
+In each of the ROUNDS rounds (default 40), the loops run one step each in random order, so they see the same machine
+conditions.
 """
 
 import multiprocessing
@@ -32,11 +32,11 @@ TRAINING = "training.json"
 CONTENDERS = {
     "this trainer": "ciuic",
     "DeepSpeed in a bare loop": "bare",
-    "the same, with this trainer's settings": "tuned",
+    "DeepSpeed with this trainer's settings": "tuned",
     "Accelerate": "accelerate",
     "Hugging Face Trainer": "trainer",
 }
-"""With their functions in contenders.py."""
+"""Maps each display name to its function in loops.py."""
 
 
 @dataclass
@@ -48,7 +48,7 @@ class Contender:
     held: int = 0
     whole: int = 0
     losses: list[float] = field(default_factory=list)
-    """Mean over the ranks, of each step."""
+    """The loss of each step, averaged over the ranks."""
     _gates: list[Any] = field(default_factory=list)
     _processes: list[ForkServerProcess] = field(default_factory=list)
 
@@ -72,7 +72,7 @@ class Contender:
             self._processes.append(process)
 
     def wait(self) -> None:
-        """Until every rank has made its step."""
+        """Wait until every rank has completed its step."""
         losses = []
         for rank, gate in enumerate(self._gates):
             while "loss" not in (said := self._hear(rank, gate)):
@@ -85,10 +85,10 @@ class Contender:
             return gate.recv()
         except EOFError:
             log = (self.folder / f"{self.name}-{rank}.log").read_text(errors="replace")
-            raise SystemExit(f"{log[-3000:]}\n{self.name}: rank {rank} makes no more steps") from None
+            raise SystemExit(f"{log[-3000:]}\n{self.name}: rank {rank} exited unexpectedly") from None
 
     def step(self) -> float:
-        """Its seconds, on the clock of this process: the ranks wait from the end of one step to the begin of the next."""
+        """Let the ranks run one step and return its duration in seconds."""
         began = time.perf_counter()
         for gate in self._gates:
             gate.send("go")
@@ -111,18 +111,19 @@ def section(training: Training, contenders: list[Contender], seconds: dict[str, 
         rows.append(f"| {one.name} | {mean:.3f} ({low:.3f} to {high:.3f}) | {beside} | {one.losses[0]:.4f} |")
     table = "\n".join(rows)
     whole, held = (round(number / 1e6) for number in (contenders[0].whole, contenders[0].held))
-    batch = f"{training.micro_batch_size} samples of {training.get_sequence_length()} tokens a rank"
-    return f"""## A training step, beside other loops
+    batch = f"{training.micro_batch_size} samples of {training.get_sequence_length()} tokens per rank"
+    return f"""## Step time compared with other training loops
 
-Made by `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()}; {load:.1f} processes wanted a core
-while it ran. Mean of {ROUNDS} steps, and in brackets where it lies at 95 %. {RANKS} ranks over gloo, a thread each; a DeepSeek-V3
-of {whole} million parameters in fp32, {batch}, each layer recomputed in the backward pass.
+Measured with `make step-times` on {datetime.now(UTC):%Y-%m-%d}, commit {commit()}, on {machine()}.
+The load average was {load:.1f}. Results are means of {ROUNDS} steps with 95% confidence intervals.
+Each loop trains a DeepSeek-V3 model with {whole} million parameters on {RANKS} single-threaded ranks over Gloo.
+It uses fp32, activation checkpointing and {batch}.
 
-They live side by side, and in every round each makes one step, in changing order. They begin with the same weights and read the
-same samples, as their first losses show. Each runs ZeRO stage 3: a rank holds {held} million parameters. Where nothing else is
-said, the others have DeepSpeed's defaults.
+In each round, the loops run one step each in random order. They start from the same weights and read the same samples,
+as the first losses confirm. All use ZeRO-3 with {held} million parameters per rank. The baselines use DeepSpeed's
+defaults unless noted.
 
-| loop | seconds a step | times ours | first loss |
+| loop | seconds per step | relative to this trainer | first loss |
 | --- | --- | --- | --- |
 {table}
 """
@@ -140,11 +141,11 @@ def measure(folder: Path) -> str:
     contenders = [Contender(name, folder, context) for name in CONTENDERS]
     seconds: dict[str, list[float]] = {name: [] for name in CONTENDERS}
     try:
-        for one in contenders:  # one after the other, or their imports would fill the memory at once
+        for one in contenders:  # Start sequentially to limit peak memory.
             one.start()
             one.wait()
         if any(one.stage != 3 or one.held >= one.whole for one in contenders):
-            raise SystemExit(f"not all of them run ZeRO-3: {contenders}")
+            raise SystemExit(f"Not all loops use ZeRO-3: {contenders}")
         for number in track(range(-WARM_UP, ROUNDS), "rounds"):
             for one in random.sample(contenders, len(contenders)):
                 taken = one.step()

@@ -1,7 +1,7 @@
-"""One rank of a contender, forked by __main__ from a process that has imported all of this.
+"""The training loops whose step times are compared.
 
-All train the same model from the same weights on the same samples, by ZeRO-3, and recompute each layer in the backward pass. The
-others are written as their documentation has it, and have DeepSpeed's defaults; one has our settings.
+All use the same model, weights and samples, with ZeRO-3 and activation checkpointing. The baselines follow their
+documentation and use DeepSpeed's defaults, except for one that uses this trainer's settings.
 """
 
 import importlib
@@ -34,7 +34,7 @@ from tests.benchmarks import corpus
 ENDLESS = 10**6
 RATE = 1e-4
 SAMPLES = 4
-"""Of a rank in a step."""
+"""The micro-batch size per rank."""
 
 MODEL = {
     "vocabSize": 4096,
@@ -52,13 +52,13 @@ MODEL = {
 
 
 class Gate:
-    """Behind every step each rank waits here until it is its contender's turn again."""
+    """Blocks a rank after each step until the driver starts its next one."""
 
     def __init__(self, driver: Connection) -> None:
         self._driver = driver
 
     def show(self, engine: Any) -> None:
-        """That it is ZeRO-3 indeed."""
+        """Send the ZeRO stage and parameter counts to the driver, which verifies the partitioning."""
         parameters = list(engine.module.parameters())
         held, whole = sum(p.ds_tensor.numel() for p in parameters), sum(p.ds_numel for p in parameters)
         self._driver.send({"stage": engine.zero_optimization_stage(), "held": held, "whole": whole})
@@ -69,7 +69,7 @@ class Gate:
 
 
 class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
-    """In the order in which our trainer takes them."""
+    """A dataset that returns samples in the same order as the built-in trainer."""
 
     def __init__(self, training: Training) -> None:
         source = LocalFiles(Path(training.data.path))
@@ -83,12 +83,12 @@ class Samples(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     def __getitem__(self, place: int) -> dict[str, torch.Tensor]:
         tokens = torch.from_numpy(read_batch(self._split, self._order, place, 1))
         inputs, targets = tokens[:, :-1], tokens[0, 1:]
-        places = compute_position_ids(inputs, self._end_token)  # our trainer keeps documents apart
+        places = compute_position_ids(inputs, self._end_token)  # The built-in trainer separates documents.
         return {"input_ids": inputs[0], "position_ids": places[0], "labels": targets, "shift_labels": targets}
 
 
 def prepare(file: Path) -> None:
-    """The configuration; beside it the tokens, and the weights that all begin with."""
+    """Write the training configuration, the token shards and the shared initial weights."""
     folder = file.parent
     fields: dict[str, Any] = {
         "steps": 10**6,
@@ -108,7 +108,7 @@ def prepare(file: Path) -> None:
 
 
 def ciuic(training: Training, file: Path, gate: Gate) -> None:
-    """As a job runs it, but for the gate."""
+    """Run the built-in trainer with a pause after each step."""
     loop: Any = importlib.import_module("ciuic_trainer.train.trainer")
     build_engine, train_step = loop.build_engine, loop.Trainer.train_step
 
@@ -127,13 +127,13 @@ def ciuic(training: Training, file: Path, gate: Gate) -> None:
 
 
 def bare(training: Training, file: Path, gate: Gate) -> None:
-    """A loop around deepspeed.initialize."""
+    """Run a plain DeepSpeed loop with default settings."""
     settings = {**_settings(training), "train_micro_batch_size_per_gpu": SAMPLES}
     _loop(training, gate, settings, fused=False)
 
 
 def tuned(training: Training, file: Path, gate: Gate) -> None:
-    """The same loop with the settings that our trainer gives DeepSpeed, and its optimizer."""
+    """Run a plain DeepSpeed loop with the built-in trainer's settings and optimizer."""
     settings = engine_settings(training, torch.float32, Device(torch.device("cpu"), torch.cpu, "gloo"))
     _loop(training, gate, {**settings, "managed_gradient_accumulation": True}, fused=True)
 
@@ -172,7 +172,7 @@ def accelerate(training: Training, file: Path, gate: Gate) -> None:
 
 
 def trainer(training: Training, file: Path, gate: Gate) -> None:
-    """Hugging Face's."""
+    """Run the Hugging Face Trainer."""
 
     class Told(TrainerCallback):  # type: ignore[misc]
         def on_train_begin(self, *_: Any, **__: Any) -> None:
@@ -217,7 +217,7 @@ def _settings(training: Training) -> dict[str, Any]:
 def _model(training: Training) -> Any:
     model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
     model.config.use_cache = False
-    model.activation_checkpointing_enable()
+    model.gradient_checkpointing_enable()
     model.train()
     return model
 

@@ -1,9 +1,9 @@
-"""The way from `__main__`, which imports nothing heavy, to what forked processes do. They have imported it already."""
+"""An entry point for forked processes that keeps heavy imports out of the driver."""
 
 import importlib
 from typing import Any
 
 
 def call(function: str, *arguments: Any) -> None:
-    """Of contenders.py."""
+    """Call a function of the preloaded training loop module by name."""
     getattr(importlib.import_module("tests.benchmarks.step_times.contenders"), function)(*arguments)

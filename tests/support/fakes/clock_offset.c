@@ -1,5 +1,5 @@
-/* Sets the time of day for one process, which has this library in LD_PRELOAD: the file in CLOCK_OFF has the seconds by which
- * it is off, and may change at any time.
+/* Offsets the wall clock of a process that loads this library with LD_PRELOAD. The file named by CLOCK_OFF contains
+ * the offset in seconds and may change at any time.
  */
 #include <stdio.h>
 #include <stdlib.h>

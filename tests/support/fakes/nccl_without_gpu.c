@@ -1,9 +1,8 @@
-/* A GPU that computes nothing, and an NCCL whose collectives end when all ranks have called them: what torch's NCCL process
- * groups need to run on a machine without GPUs. Their threads, their records and their waits are the real ones.
+/* Fake CUDA and NCCL libraries that let PyTorch's real NCCL process groups run without a GPU. Load with LD_PRELOAD.
  *
- * To be preloaded: it comes before the libraries that have the same calls, and has the driver's name. The calls of a
- * communicator are counted in a file below NCCL_FOLDER that all its ranks map. As on a GPU a call returns at once, and who wants
- * a result waits. A call of another kind or size than the others' never ends, nor does any after it. Memory of the GPU is the machine's.
+ * Nothing is computed, and device memory is host memory. Each communicator counts its calls in a shared file under
+ * NCCL_FOLDER. Collectives are asynchronous and complete when all ranks have called them. A collective whose type or
+ * size differs between ranks never completes, and neither does any later one.
  */
 #include <fcntl.h>
 #include <pthread.h>

@@ -1,9 +1,11 @@
-/* Plays what a driver said, for the agent's watch over GPUs: a library of the name and with the calls of NVIDIA's.
+/* A fake NVML library that replays driver responses from the file named by NVML_RECORDING.
  *
- * The file in NVML_RECORDING has a line for each GPU: the recovery action, and the number of an error or 0, once each time
- * the file is written anew. "lost" instead of an action: the GPU does not answer. "hangs": the driver does not, from the
- * line's error on and as long as the file says so. "fails": it answers with an error that nobody knows; "absent": from the
- * start, for this GPU.
+ * Each line describes one GPU: its recovery action and an Xid code or 0. The Xid is delivered once each time the file
+ * is rewritten. These keywords can replace the action:
+ *   lost    the GPU does not respond
+ *   hangs   after the Xid, driver calls block until the file changes
+ *   fails   the driver returns an unknown error
+ *   absent  this GPU returns an error from the start
  */
 #include <stdio.h>
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-"""The parts of docs/benchmarks.md, which are made at different times, and the bounds that they give."""
+"""Test section merging and confidence intervals for docs/benchmarks.md."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.benchmarks.memory_growth import STRETCH_STEPS, growth
 from tests.support.benchmark_report import interval, merged
 
 
-def test_a_part_takes_the_place_of_the_one_with_its_heading() -> None:
+def test_section_replaces_the_one_with_the_same_heading() -> None:
     before = "# Benchmarks\n\nOld.\n\n## A\n\n1\n\n## B\n\n2\n"
     assert merged(before, "## A\n\n3\n") == "# Benchmarks\n\nOld.\n\n## A\n\n3\n\n## B\n\n2\n"
     assert (
@@ -15,8 +15,8 @@ def test_a_part_takes_the_place_of_the_one_with_its_heading() -> None:
     )
 
 
-def test_what_slows_down_both_widens_no_bounds() -> None:
-    """A machine that is shared does so to all that are measured in one round."""
+def test_shared_slowdown_does_not_widen_interval() -> None:
+    """Other load on the machine affects all measurements of a round equally."""
     ours = [1.0, 3.0, 1.0, 2.0, 5.0, 1.0]
     ratio, low, high = interval([1.1 * seconds for seconds in ours], ours)
     assert abs(low - 1.1) < 1e-9 and abs(ratio - 1.1) < 1e-9 and abs(high - 1.1) < 1e-9
@@ -24,7 +24,7 @@ def test_what_slows_down_both_widens_no_bounds() -> None:
     assert low < 1.5 < high
 
 
-def test_memory_that_wavers_does_not_grow() -> None:
+def test_fluctuating_memory_is_not_growth() -> None:
     steps = range(1, 40 * STRETCH_STEPS + 1)
     assert growth({step: 7 * step for step in steps}) == pytest.approx((7, 7, 7))
     _, low, high = growth({step: 10**9 + 10**6 * (step // STRETCH_STEPS % 2) for step in steps})

@@ -1,4 +1,4 @@
-module rivals/jobset
+module comparison/jobset
 
 go 1.26.8
 

@@ -12,8 +12,8 @@ spec:
   podTemplate:
     spec:
       volumes:
-        - {name: scripts, configMap: {name: rival}}
-        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/deepseekjob, type: DirectoryOrCreate}}
+        - {name: scripts, configMap: {name: baseline}}
+        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/deepseekjob, type: DirectoryOrCreate}}
       containers:
         - name: trainer
           env: [{name: OMP_NUM_THREADS, value: "1"}]

@@ -1,4 +1,4 @@
-# A batch/v1 Job with a pod failure policy: a rank that ends badly gets a new pod, a disruption costs none of its budget.
+# A batch/v1 Job with a pod failure policy. Failed ranks get new pods, and disruptions do not count toward the limit.
 apiVersion: v1
 kind: Service
 metadata: {name: job}
@@ -25,8 +25,8 @@ spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 0
       volumes:
-        - {name: scripts, configMap: {name: rival}}
-        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/job, type: DirectoryOrCreate}}
+        - {name: scripts, configMap: {name: baseline}}
+        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/job, type: DirectoryOrCreate}}
       containers:
         - name: rank
           image: ciuic/deepseek-train:latest

@@ -36,11 +36,11 @@ spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 0
               volumes:
-                - {name: scripts, configMap: {name: rival}}
-                - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/jobset-in-place, type: DirectoryOrCreate}}
+                - {name: scripts, configMap: {name: baseline}}
+                - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/jobset-in-place, type: DirectoryOrCreate}}
               containers:
                 - name: rank
-                  image: rivals/jobset-in-place:dev
+                  image: comparison/jobset-in-place:dev
                   imagePullPolicy: IfNotPresent
                   restartPolicy: Never
                   restartPolicyRules:

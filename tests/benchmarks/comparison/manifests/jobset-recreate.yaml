@@ -1,4 +1,4 @@
-# JobSet 0.12 with its default strategy: all pods anew.
+# JobSet 0.12 with its default strategy, which recreates all pods.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata: {name: jobset-recreate}
@@ -17,8 +17,8 @@ spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 0
               volumes:
-                - {name: scripts, configMap: {name: rival}}
-                - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/jobset-recreate, type: DirectoryOrCreate}}
+                - {name: scripts, configMap: {name: baseline}}
+                - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/jobset-recreate, type: DirectoryOrCreate}}
               containers:
                 - name: rank
                   image: ciuic/deepseek-train:latest

@@ -1,4 +1,4 @@
-# torchrun on two pods, with a store of its own for each restart, without which the dead attempt's addresses come back.
+# torchrun on two pods, with a new TCP store for each restart to avoid stale addresses.
 apiVersion: v1
 kind: Service
 metadata: {name: torchrun-own-store}
@@ -20,8 +20,8 @@ spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 0
       volumes:
-        - {name: scripts, configMap: {name: rival}}
-        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/torchrun-own-store, type: DirectoryOrCreate}}
+        - {name: scripts, configMap: {name: baseline}}
+        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/torchrun-own-store, type: DirectoryOrCreate}}
       containers:
         - name: rank
           image: ciuic/deepseek-train:latest

@@ -1,4 +1,4 @@
-# torchrun on two pods, as its documentation has it: c10d rendezvous, restarts in place.
+# torchrun on two pods with the documented setup: c10d rendezvous and in-place restarts.
 apiVersion: v1
 kind: Service
 metadata: {name: torchrun}
@@ -20,8 +20,8 @@ spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 0
       volumes:
-        - {name: scripts, configMap: {name: rival}}
-        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/torchrun, type: DirectoryOrCreate}}
+        - {name: scripts, configMap: {name: baseline}}
+        - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/torchrun, type: DirectoryOrCreate}}
       containers:
         - name: rank
           image: ciuic/deepseek-train:latest

@@ -21,8 +21,8 @@ spec:
                 spec:
                   terminationGracePeriodSeconds: 0
                   volumes:
-                    - {name: scripts, configMap: {name: rival}}
-                    - {name: shared, hostPath: {path: /var/tmp/deepseekjob-rivals/trainjob, type: DirectoryOrCreate}}
+                    - {name: scripts, configMap: {name: baseline}}
+                    - {name: shared, hostPath: {path: /var/tmp/deepseekjob-comparison/trainjob, type: DirectoryOrCreate}}
                   containers:
                     - name: node
                       image: ciuic/deepseek-train:latest
